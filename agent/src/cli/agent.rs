@@ -4,9 +4,9 @@ use std::ffi::OsString;
 
 use clap::{Arg, Command};
 
-use super::flags::{self, Flags};
-use super::stray::StrayArgument;
-use super::{Failure, Terminal, key_flags, suggest_flag, usage_after};
+use super::flags::stray::StrayArgument;
+use super::flags::{self, Flags, mistyped_keys};
+use super::{Failure, Terminal, suggest_flag, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
 use crate::daemon::config::options::{self, Entry, OptionKind, Options};
@@ -71,7 +71,7 @@ fn flag(entry: &'static Entry) -> Arg {
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let refuse =
         |problem: Problem| Failure::error(format_for_stdout(Level::Err, &format!("==> Error: {problem}")));
-    key_flags::reject_if_taken_as_value(&define(), words).map_err(refuse)?;
+    mistyped_keys::reject_if_taken_as_value(&define(), words).map_err(refuse)?;
 
     let flags = match flags::parse(define(), words) {
         Ok(flags) => flags,

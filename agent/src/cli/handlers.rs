@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use clap::Command;
 
-use super::info::Format;
-use super::{BadSubcommand, FAILED, Failure, Terminal, flags, rpc, table};
+use super::output::format::Format;
+use super::output::table;
+use super::{BadSubcommand, FAILED, Failure, Terminal, flags, rpc};
 use crate::events::environment;
 use crate::events::filter::EventFilter;
 use crate::go;

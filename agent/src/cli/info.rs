@@ -2,15 +2,12 @@
 
 use std::ffi::OsString;
 
-use clap::{Arg, Command};
-use serde::Serialize;
+use clap::Command;
 
-use super::flags::Flags;
+use super::output::format::Format;
 use super::{Failure, Terminal, flags, rpc};
-use crate::go;
 use crate::go::printable::word;
 use crate::rpc::stats::Stats;
-use fyrd_runtime::problem::Problem;
 
 pub(super) fn define() -> Command {
     Command::new("info")
@@ -44,49 +41,6 @@ fn text(stats: &Stats) -> String {
         }
     }
     text.trim().to_owned()
-}
-
-/// The value of `-format`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
-    Text,
-    Json,
-}
-
-impl Format {
-    pub(super) fn argument() -> Arg {
-        flags::string("format", "text", "Output format: text or json.")
-    }
-
-    pub(super) fn of(flags: &Flags) -> Result<Format, Failure> {
-        match flags.string("format") {
-            None | Some("text") => Ok(Format::Text),
-            Some("json") => Ok(Format::Json),
-            Some(other) => Err(Format::unknown(format!(
-                "Encoding error: Invalid output format {}",
-                go::quote(other)
-            ))),
-        }
-    }
-
-    /// The error for a format that the command does not have.
-    pub(super) fn unknown(text: String) -> Failure {
-        Failure::Error(Problem::from(text).with_advice("Valid formats are text and json."))
-    }
-
-    pub(super) fn print<T: Serialize>(
-        self,
-        terminal: &mut Terminal<'_>,
-        value: &T,
-        text: impl FnOnce() -> String,
-    ) -> Result<(), Failure> {
-        match self {
-            Format::Text => terminal.line(text()),
-            Format::Json => terminal
-                .json(&go::json(value).map_err(|error| Failure::error(format!("Encoding error: {error}")))?),
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-use super::progress::Progress;
+use super::output::progress::Progress;
 use super::{FAILED, Failure, Terminal, flags, rpc};
 use crate::daemon::config::seeds;
 use crate::rpc::client::ClientError;

@@ -8,9 +8,9 @@ use fyrd_keys::{Cipher, Key};
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-use super::flags::Flags;
-use super::key_file::{self, Creation};
-use super::{Failure, Terminal, flags};
+use super::flags::{self, Flags};
+use super::output::key_file::{self, Creation};
+use super::{Failure, Terminal};
 
 const CHACHA: &str = "chacha20poly1305";
 

@@ -1,5 +1,5 @@
-//! The command line: finds the command and runs it. Each command has a file with its flags, help, action and
-//! output.
+//! The command line: finds the command and runs it. Each command has a file or directory with its flags, help,
+//! action and output. The commands share `flags`, `help`, `output`, `rpc` and `service_directory`.
 //!
 //! Results and errors of a command go to stdout. Only requested help and errors of the flag parser go to
 //! stderr (docs/internals/serf-reference.md#the-dispatcher).
@@ -8,7 +8,6 @@ pub mod flags;
 pub mod help;
 
 mod agent;
-mod diff;
 mod drain;
 mod event;
 mod force_leave;
@@ -16,18 +15,14 @@ mod from_serf;
 mod handlers;
 mod info;
 mod join;
-mod key_file;
-mod key_flags;
 mod keygen;
 mod keys;
 mod leave;
 mod members;
 mod monitor;
+mod output;
 mod owner;
 mod ping;
-mod plural;
-mod powershell;
-mod progress;
 mod query;
 mod reachability;
 mod render;
@@ -38,10 +33,7 @@ mod service;
 mod service_directory;
 mod simulate;
 mod snapshot;
-mod stray;
-mod table;
 mod tags;
-mod terminal;
 mod validate;
 mod version;
 mod wait;
@@ -53,9 +45,9 @@ use clap::{Arg, Command};
 
 use crate::go::{self, printable};
 use crate::suggest::suggest;
-use flags::FlagError;
+use flags::{FlagError, powershell};
 use fyrd_runtime::problem::Problem;
-pub use terminal::{Terminal, has_pipe};
+pub use output::terminal::{Terminal, has_pipe};
 
 /// The exit code of a command that failed.
 const FAILED: u8 = 1;

@@ -7,8 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Command;
 use serde::Serialize;
 
-use super::info::Format;
 use super::members::{JsonMember, json_member};
+use super::output::format::Format;
 use super::{FAILED, Failure, Terminal, flags, rpc};
 use crate::go;
 use crate::rpc::client::{Client, Record};

@@ -6,9 +6,10 @@ use std::net::SocketAddr;
 use clap::Command;
 use serde::Serialize;
 
-use super::info::Format;
-use super::progress::Progress;
-use super::{Failure, Terminal, flags, rpc, table};
+use super::output::format::Format;
+use super::output::progress::Progress;
+use super::output::table;
+use super::{Failure, Terminal, flags, rpc};
 use crate::go::printable::word;
 use crate::rpc::types::{Member, PingRequest, PingResult};
 use fyrd_runtime::address;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use clap::Command;
 use serde::Serialize;
 
-use super::info::Format;
-use super::progress::Progress;
-use super::rpc::Wait;
-use super::{FAILED, Failure, Terminal, flags, rpc};
+use super::output::format::Format;
+use super::output::progress::Progress;
+use super::rpc::{self, Wait};
+use super::{FAILED, Failure, Terminal, flags};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, Record};
 use crate::rpc::types::QueryRecordKind;

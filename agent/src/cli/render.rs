@@ -9,8 +9,9 @@ use std::path::Path;
 use clap::Command;
 use serde::Deserialize;
 
-use super::flags::Flags;
-use super::{Failure, Terminal, diff, flags, members, rpc, snapshot};
+use super::flags::{self, Flags};
+use super::output::diff;
+use super::{Failure, Terminal, members, rpc, snapshot};
 use crate::go;
 use crate::rpc::types::Member;
 use crate::templates::{Entry, View, render};

@@ -7,8 +7,9 @@ use std::ffi::OsString;
 use clap::Command;
 use serde::Serialize;
 
-use super::info::Format;
-use super::{Failure, Terminal, flags, rpc, table};
+use super::output::format::Format;
+use super::output::table;
+use super::{Failure, Terminal, flags, rpc};
 use crate::go;
 use crate::go::printable::word;
 use crate::rpc::client::Client;

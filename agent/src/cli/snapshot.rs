@@ -10,10 +10,11 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use clap::Command;
 use serde::Serialize;
 
-use super::flags::Flags;
-use super::info::Format;
-use super::plural::{counted, counted_as};
-use super::{BadSubcommand, Failure, Terminal, flags, table};
+use super::flags::{self, Flags};
+use super::output::format::Format;
+use super::output::plural::{counted, counted_as};
+use super::output::table;
+use super::{BadSubcommand, Failure, Terminal};
 use crate::go;
 use crate::go::printable::word;
 use fyrd_core::node::memory::{MemberRecord, Memory};

@@ -4,8 +4,9 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-use super::stray::StrayArgument;
-use super::{Failure, Terminal, agent, flags, key_flags, rpc};
+use super::flags::stray::StrayArgument;
+use super::flags::{self, mistyped_keys};
+use super::{Failure, Terminal, agent, rpc};
 use crate::daemon::config::schema::schema;
 use crate::daemon::log::console::{Level, format_for_stdout};
 use crate::daemon::validate;
@@ -59,7 +60,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
     };
 
-    key_flags::reject_if_taken_as_value(&define(), &words).map_err(rpc::failed("error"))?;
+    mistyped_keys::reject_if_taken_as_value(&define(), &words).map_err(rpc::failed("error"))?;
     let flags = flags::parse(define(), &words)?;
     if flags.is_set(SCHEMA_FLAG) {
         let text = serde_json::to_string_pretty(&schema()).map_err(|e| Failure::error(e.to_string()))?;

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::Command;
 use serde::Serialize;
 
-use super::info::Format;
+use super::output::format::Format;
 use super::{Failure, Terminal, flags};
 use fyrd_runtime::build::{COMMIT, TARGET};
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Command;
 use regex::Regex;
 
-use super::flags::Flags;
+use super::flags::{self, Flags};
 use super::members::unknown_status_hint;
-use super::progress::Progress;
-use super::{FAILED, Failure, Terminal, flags, rpc};
+use super::output::progress::Progress;
+use super::{FAILED, Failure, Terminal, rpc};
 use crate::go::printable::word;
 use crate::rpc::client::Client;
 use crate::rpc::types::{Member, MembersFilteredRequest};

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use super::unit::{self, OTHER_SUPERVISORS, Unit};
-use crate::cli::flags::{self, FlagError};
-use crate::cli::{agent, key_flags};
+use crate::cli::agent;
+use crate::cli::flags::{self, FlagError, mistyped_keys};
 use crate::daemon::config::files;
 use crate::daemon::config::options::Options;
 use crate::go;
@@ -106,7 +106,7 @@ impl CommandLine {
     pub fn of(unit: &Unit) -> Result<CommandLine, Problem> {
         let about = format!("cannot convert the flags of {}", unit.name);
         let words = unit.agent_arguments()?;
-        key_flags::reject_if_taken_as_value(&agent::define(), &words)
+        mistyped_keys::reject_if_taken_as_value(&agent::define(), &words)
             .map_err(|problem| problem.about(&about))?;
         let flags = flags::parse_leading(agent::define(), &words).map_err(|error| match error {
             FlagError::Unknown(name) => format!("{about}: unknown flag -{name}"),

@@ -12,8 +12,9 @@ use super::messages::{INSTALL_MESSAGES, LIST_MESSAGES, OperationMessages, REMOVE
 use super::rotate::{self, offline, without};
 use super::{here, hosts};
 use crate::cli::flags::{self, Flags};
-use crate::cli::info::Format;
-use crate::cli::{BadSubcommand, Failure, key_file, rpc};
+use crate::cli::output::format::Format;
+use crate::cli::output::key_file;
+use crate::cli::{BadSubcommand, Failure, rpc};
 use crate::rpc::client::KeyOperation;
 use crate::rpc::types::{HostsRequest, OwnKeysRequest};
 

@@ -10,7 +10,8 @@ use super::rotate::{offline, withdraw};
 use super::survey::Survey;
 use super::{lockout_checks, lockout_warnings, missed_switch, progress, rejoin_wait, unsaved};
 use crate::cli::flags::Flags;
-use crate::cli::{Failure, Terminal, rpc, table};
+use crate::cli::output::table;
+use crate::cli::{Failure, Terminal, rpc};
 use crate::rpc::client::{Client, KeyOperation};
 use fyrd_keys::Key;
 

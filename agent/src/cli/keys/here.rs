@@ -13,7 +13,8 @@ use fyrd_keys::text::Text;
 use zeroize::Zeroizing;
 
 use super::agent_state;
-use crate::cli::{BadSubcommand, Failure, Terminal, rpc, table};
+use crate::cli::output::table;
+use crate::cli::{BadSubcommand, Failure, Terminal, rpc};
 use crate::go;
 use crate::rpc::client::Client;
 use crate::rpc::stats;

@@ -11,7 +11,8 @@ use serde::Serialize;
 
 use super::agent_state;
 use super::names::join_names;
-use crate::cli::{Failure, Terminal, rpc, table};
+use crate::cli::output::table;
+use crate::cli::{Failure, Terminal, rpc};
 use crate::go;
 use crate::go::printable::word;
 use crate::rpc::client::Client;

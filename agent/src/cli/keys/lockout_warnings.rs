@@ -10,7 +10,7 @@ use super::names::join_names;
 use super::progress::PING_ADVICE;
 use super::survey::{Survey, all_known_members, is_absent};
 use crate::cli::Terminal;
-use crate::cli::progress::Progress;
+use crate::cli::output::progress::Progress;
 use crate::go::printable::word;
 use crate::rpc::client::Client;
 use crate::rpc::types::{KeyResponse, Member};

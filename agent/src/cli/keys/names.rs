@@ -1,6 +1,6 @@
 //! Formats lists of member names for messages.
 
-use crate::cli::plural::counted;
+use crate::cli::output::plural::counted;
 
 /// The maximum number of names in a message. A longer list would not help the reader.
 const MAX_NAMES_SHOWN: usize = 10;

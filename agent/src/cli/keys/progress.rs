@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use super::names::join_names;
 use super::rejoin_wait::WaitNotice;
+use crate::cli::Terminal;
 use crate::cli::flags::Flags;
-use crate::cli::{Terminal, table};
+use crate::cli::output::table;
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
 use crate::rpc::types::{RotateEvent, RotateRequest, RotateResponse};

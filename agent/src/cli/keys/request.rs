@@ -3,8 +3,9 @@
 use super::messages::OperationMessages;
 use super::survey::Survey;
 use super::{held_back, lockout_warnings};
-use crate::cli::progress::Progress;
-use crate::cli::{Failure, Terminal, rpc, table};
+use crate::cli::output::progress::Progress;
+use crate::cli::output::table;
+use crate::cli::{Failure, Terminal, rpc};
 use crate::rpc::client::{Client, ClientError, KeyOperation};
 use crate::rpc::types::KeyResponse;
 

@@ -6,8 +6,9 @@ use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
 use serde::Serialize;
 
 use super::{JsonMember, Order, address, json_member, tags};
-use crate::cli::info::Format;
-use crate::cli::{Failure, Terminal, rpc, table};
+use crate::cli::output::format::Format;
+use crate::cli::output::table;
+use crate::cli::{Failure, Terminal, rpc};
 use crate::daemon::format_uptime;
 use crate::rpc::client::Client;
 use crate::rpc::types::{Member, MemberReport, MembersFilteredRequest, SiteReport};

@@ -6,7 +6,7 @@ use clap::Arg;
 
 use super::{percentiles, traffic};
 use crate::cli::flags::{self, Flags};
-use crate::cli::plural::counted;
+use crate::cli::output::plural::counted;
 use crate::go;
 use fyrd_runtime::problem::Problem;
 use fyrd_sim::trial::{Churn, ChurnReport, Trial};

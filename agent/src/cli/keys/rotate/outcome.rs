@@ -5,10 +5,11 @@ use std::fmt::Display;
 use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
-use super::super::progress::PING_ADVICE;
-use super::super::survey::display_name;
 use super::{Options, RotationKeys};
-use crate::cli::{Failure, Terminal, table};
+use crate::cli::keys::progress::PING_ADVICE;
+use crate::cli::keys::survey::display_name;
+use crate::cli::output::table;
+use crate::cli::{Failure, Terminal};
 use crate::rpc::client::ClientError;
 use fyrd_runtime::problem::Problem;
 

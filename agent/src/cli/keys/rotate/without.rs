@@ -18,12 +18,11 @@ use zeroize::Zeroizing;
 
 use super::recipients::{RecipientPlan, RecipientSelection};
 use crate::cli::flags::Flags;
-use crate::cli::keys::agent_state;
 use crate::cli::keys::hosts::print_tokens;
 use crate::cli::keys::names::join_names;
 use crate::cli::keys::progress::{self, send_and_print_progress};
-use crate::cli::keys::unsaved;
-use crate::cli::plural::counted;
+use crate::cli::keys::{agent_state, unsaved};
+use crate::cli::output::plural::counted;
 use crate::cli::{Failure, Terminal, rpc};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError, KeyOperation};

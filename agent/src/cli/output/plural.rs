@@ -3,12 +3,12 @@
 use std::fmt::Display;
 
 /// A count with a noun whose plural ends in `s`.
-pub(super) fn counted(count: impl Display, noun: &str) -> String {
+pub fn counted(count: impl Display, noun: &str) -> String {
     counted_as(count, noun, &format!("{noun}s"))
 }
 
 /// A count with a noun that has an irregular plural.
-pub(super) fn counted_as(count: impl Display, singular: &str, plural: &str) -> String {
+pub fn counted_as(count: impl Display, singular: &str, plural: &str) -> String {
     let count = count.to_string();
     let noun = if count == "1" { singular } else { plural };
     format!("{count} {noun}")

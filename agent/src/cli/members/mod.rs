@@ -11,9 +11,10 @@ use clap::Command;
 use regex::Regex;
 use serde::Serialize;
 
-use super::flags::Flags;
-use super::info::Format;
-use super::{FAILED, Failure, Terminal, flags, rpc, table};
+use super::flags::{self, Flags};
+use super::output::format::Format;
+use super::output::table;
+use super::{FAILED, Failure, Terminal, rpc};
 use crate::go;
 use crate::rpc::client::Client;
 use crate::rpc::types::{Member, MembersFilteredRequest};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use clap::Command;
 use serde::Serialize;
 
-use super::info::Format;
-use super::plural::counted;
+use super::output::format::Format;
+use super::output::plural::counted;
 use super::{Failure, Terminal, flags};
 use crate::daemon::config::profile::read_profile;
 use crate::go;

@@ -20,8 +20,8 @@ use fyrd_keys::replace::{self, Access, ReplaceError, Staged};
 use fyrd_keys::text::Text;
 use zeroize::Zeroizing;
 
-use super::flags::Flags;
-use super::{Failure, Terminal};
+use crate::cli::flags::Flags;
+use crate::cli::{Failure, Terminal};
 use crate::daemon::config::secret_files::world_readable_warning;
 use crate::go;
 #[cfg(unix)]
@@ -30,7 +30,7 @@ use unix::Location;
 use windows::Location;
 
 /// The value of `-out`. An unset shell variable must neither print the key, nor make the next flag a file name.
-pub(super) fn path_from_flags(flags: &Flags) -> Result<Option<&str>, Failure> {
+pub fn path_from_flags(flags: &Flags) -> Result<Option<&str>, Failure> {
     match flags.string("out") {
         Some(path) if path.is_empty() || path.starts_with('-') || path.ends_with(path::is_separator) => Err(
             Failure::error("Error: -out needs the name of a file, as in -out=fyrd.key"),
@@ -40,14 +40,14 @@ pub(super) fn path_from_flags(flags: &Flags) -> Result<Option<&str>, Failure> {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Creation {
+pub enum Creation {
     Written,
     /// The file has a key or a keyring already.
     Kept,
 }
 
 /// Writes the key to a file that is missing or empty.
-pub(super) fn create(path: &Path, key: &Key) -> Result<Creation, KeyFileError> {
+pub fn create(path: &Path, key: &Key) -> Result<Creation, KeyFileError> {
     let location = Location::resolve(path)?;
 
     let mut content = inspect(&location)?;
@@ -73,7 +73,7 @@ pub(super) fn create(path: &Path, key: &Key) -> Result<Creation, KeyFileError> {
 ///
 /// An agent may depend on a file that has a key. So the same users can read that file afterwards, and it keeps its JSON
 /// form, which Serf requires.
-pub(super) fn update(path: &Path, key: &Key) -> Result<(), KeyFileError> {
+pub fn update(path: &Path, key: &Key) -> Result<(), KeyFileError> {
     let location = Location::resolve(path)?;
     let staged = match inspect(&location)? {
         Content::Missing | Content::Empty => stage_private(&location, key)?,
@@ -90,7 +90,7 @@ pub(super) fn update(path: &Path, key: &Key) -> Result<(), KeyFileError> {
     Ok(staged.rename()?)
 }
 
-pub(super) fn warn_if_world_readable(terminal: &mut Terminal<'_>, path: &str) {
+pub fn warn_if_world_readable(terminal: &mut Terminal<'_>, path: &str) {
     if let Some(warning) = world_readable_warning(path) {
         terminal.help(&format!("Warning: {warning}\n"));
         // This command cannot know under which user the agent runs.
@@ -101,7 +101,7 @@ pub(super) fn warn_if_world_readable(terminal: &mut Terminal<'_>, path: &str) {
 /// The reason why a key file was not written. No error quotes the file's content, or advises deleting the file: it may
 /// have the only copy of a key.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum KeyFileError {
+pub enum KeyFileError {
     #[error("{}", go::os_error(.0))]
     Io(#[from] io::Error),
     #[error("the existing file cannot be read: {}", go::os_error(.0))]
@@ -145,7 +145,7 @@ pub(super) enum KeyFileError {
 }
 
 impl KeyFileError {
-    pub(super) fn into_failure(self, path: &str) -> Failure {
+    pub fn into_failure(self, path: &str) -> Failure {
         let absolute = path::absolute(path).unwrap_or_else(|_| path.into());
         let problem = format!("Error writing the key to {}: {self}", absolute.display());
         match self.io_advice(path) {

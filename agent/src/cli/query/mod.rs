@@ -10,11 +10,11 @@ use clap::Command;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::flags::Flags;
-use super::info::Format;
-use super::progress::Progress;
-use super::rpc::Wait;
-use super::{FAILED, Failure, Terminal, flags, rpc};
+use super::flags::{self, Flags};
+use super::output::format::Format;
+use super::output::progress::Progress;
+use super::rpc::{self, Wait};
+use super::{FAILED, Failure, Terminal};
 use crate::go;
 use crate::go::printable::word;
 use crate::rpc::client::{Client, Record};

@@ -7,12 +7,12 @@ use std::ffi::{OsStr, OsString};
 
 use clap::Command;
 
-use super::flags;
+use crate::cli::flags;
 use crate::go;
 
 /// Rejoins the split flags among the arguments after a command's name. A valid positional argument stays separate, as
 /// in `render -node=a .\hosts.j2`.
-pub(super) fn rejoin(define: fn() -> Command, words: &[OsString]) -> Vec<OsString> {
+pub fn rejoin(define: fn() -> Command, words: &[OsString]) -> Vec<OsString> {
     let command = define();
     let mut repaired = Vec::new();
     let mut positionals = 0;
@@ -45,7 +45,7 @@ pub(super) fn rejoin(define: fn() -> Command, words: &[OsString]) -> Vec<OsStrin
 }
 
 /// True if these words look like the two parts of one flag.
-pub(super) fn looks_split(flag: &OsStr, next: &OsStr) -> bool {
+pub fn looks_split(flag: &OsStr, next: &OsStr) -> bool {
     let flag = flag.to_string_lossy();
     flag.starts_with('-')
         && flag.contains('=')

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Command;
 
-use super::plural::counted;
+use super::output::plural::counted;
 use super::{Failure, Terminal, flags, rpc};
 use crate::go::printable::word;
 use crate::rpc::stats::{self, Stats};

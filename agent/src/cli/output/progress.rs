@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Terminal;
+use crate::cli::Terminal;
 
 /// The wait after which the progress line appears.
 const SHOW_DELAY: Duration = Duration::from_millis(500);
@@ -14,7 +14,7 @@ const WIDTH: usize = 76;
 
 /// A progress line. It appears only on a terminal.
 #[derive(Debug)]
-pub(super) struct Progress {
+pub struct Progress {
     start: Instant,
 }
 

@@ -3,12 +3,11 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 
-use super::flags::Flags;
-use super::key_flags::{self, PLAINTEXT_ADVICE};
-use super::powershell;
+use super::mistyped_keys::{self, PLAINTEXT_ADVICE};
+use super::{Flags, powershell};
 
 /// The first ignored argument. It is displayed by its position if it could be a key.
-pub(super) struct StrayArgument<'a> {
+pub struct StrayArgument<'a> {
     word: &'a OsStr,
     before: &'a [OsString],
     /// This argument and all later ones.
@@ -25,7 +24,7 @@ impl<'a> StrayArgument<'a> {
             word: ignored.first()?,
             before,
             ignored,
-            key_flag: key_flags::find(ignored),
+            key_flag: mistyped_keys::find(ignored),
         })
     }
 
@@ -78,10 +77,10 @@ impl<'a> StrayArgument<'a> {
 
     /// Names the character that stands in place of the hyphen, if the argument is otherwise a flag.
     pub fn dash_advice(&self) -> Option<String> {
-        let flag = key_flags::intended_flag(self.word)?;
+        let flag = mistyped_keys::intended_flag(self.word)?;
         let first = self.word.to_string_lossy().chars().next()?;
         let code = u32::from(first);
-        key_flags::is_typographic(first).then(|| {
+        mistyped_keys::is_typographic(first).then(|| {
             format!(
                 "The flag begins with {first:?} (U+{code:04X}); retype it as -{flag}, with an ASCII hyphen"
             )
@@ -91,7 +90,7 @@ impl<'a> StrayArgument<'a> {
     /// Says that a config file is among the ignored arguments, because it may hold the key.
     fn ignored_config(&self) -> Option<String> {
         self.ignored.iter().find_map(|word| {
-            let flag = key_flags::intended_flag(word)?;
+            let flag = mistyped_keys::intended_flag(word)?;
             let source = match flag {
                 "config-file" => "file",
                 "config-dir" => "directory",
@@ -104,8 +103,10 @@ impl<'a> StrayArgument<'a> {
     }
 
     fn lacks_hyphen(&self) -> bool {
-        self.word.to_string_lossy().starts_with(key_flags::is_typographic)
-            || key_flags::find(&[self.word.to_owned()]).is_some()
+        self.word
+            .to_string_lossy()
+            .starts_with(mistyped_keys::is_typographic)
+            || mistyped_keys::find(&[self.word.to_owned()]).is_some()
     }
 }
 

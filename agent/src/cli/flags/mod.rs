@@ -3,6 +3,10 @@
 //! A command declares its flags as a [`clap::Command`], with the functions below. [`parse`] parses the arguments by
 //! Go's rules, with Go's error messages, and passes them to clap in an unambiguous form.
 
+pub(super) mod mistyped_keys;
+pub(super) mod powershell;
+pub(super) mod stray;
+
 use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;

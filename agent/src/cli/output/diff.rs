@@ -12,7 +12,7 @@ use similar::group_diff_ops;
 const CONTEXT_LINES: usize = 3;
 
 /// The diff between two texts, each with its name. It is empty if the texts are equal.
-pub(super) fn unified((old_name, old): (&str, &str), (new_name, new): (&str, &str)) -> String {
+pub fn unified((old_name, old): (&str, &str), (new_name, new): (&str, &str)) -> String {
     let [old, new] = [old, new].map(|text| text.split_inclusive('\n').collect::<Vec<_>>());
     let old = &old[..];
     let new = &new[..];

@@ -7,10 +7,10 @@ use clap::Command;
 use super::{Failure, Terminal, flags, rpc};
 
 #[cfg(not(windows))]
-#[path = "service/elsewhere.rs"]
+#[path = "elsewhere.rs"]
 mod system;
 #[cfg(windows)]
-#[path = "service/windows.rs"]
+#[path = "windows.rs"]
 mod system;
 
 /// The default name of the service.

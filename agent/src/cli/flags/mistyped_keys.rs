@@ -4,16 +4,16 @@ use std::ffi::{OsStr, OsString};
 
 use clap::Command;
 
-use super::flags;
+use crate::cli::flags;
 use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, TABLE};
 use fyrd_runtime::problem::Problem;
 
 /// Appended to each error, because the other hosts may have been started with the same typo.
-pub(super) const PLAINTEXT_ADVICE: &str =
+pub const PLAINTEXT_ADVICE: &str =
     "If the cluster runs in plaintext, remove the key flag too, or this host will be isolated";
 
 /// Fails if a key flag would become the value of another flag. Call this before the parser, whose errors quote values.
-pub(super) fn reject_if_taken_as_value(command: &Command, words: &[OsString]) -> Result<(), Problem> {
+pub fn reject_if_taken_as_value(command: &Command, words: &[OsString]) -> Result<(), Problem> {
     let mut rest = words.iter();
     while let Some(word) = rest.next()
         && let Some(flag) = flags::find(command, word)
@@ -49,7 +49,7 @@ pub(super) fn reject_if_taken_as_value(command: &Command, words: &[OsString]) ->
 }
 
 /// The first key flag among arguments that the parser ignores, even if it has lost its hyphen.
-pub(super) fn find(words: &[OsString]) -> Option<&'static str> {
+pub fn find(words: &[OsString]) -> Option<&'static str> {
     let mut is_tag = false;
     for word in words {
         if let Some(key_flag) = intended_key_flag(word).or_else(|| key_flag_after_quote(word)) {
@@ -68,12 +68,12 @@ pub(super) fn find(words: &[OsString]) -> Option<&'static str> {
 }
 
 /// True for the dashes and quotes that web pages and word processors put in place of ASCII ones.
-pub(super) fn is_typographic(character: char) -> bool {
+pub fn is_typographic(character: char) -> bool {
     !character.is_ascii() && !character.is_alphanumeric()
 }
 
 /// The agent's flag that this argument is meant to be, whatever kind of dash it begins with.
-pub(super) fn intended_flag(word: &OsStr) -> Option<&'static str> {
+pub fn intended_flag(word: &OsStr) -> Option<&'static str> {
     let text = word.to_string_lossy();
     let name = strip_dashes(&text)?.split('=').next()?;
     let mut flags = TABLE.iter().map(|entry| entry.flag);
