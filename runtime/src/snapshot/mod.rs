@@ -19,7 +19,6 @@
 
 mod backlog;
 mod batch;
-mod choice;
 mod codec;
 mod directory;
 mod disk;
@@ -28,17 +27,15 @@ mod error;
 mod files;
 mod image;
 mod import;
-mod last_run;
 mod log;
 mod mailbox;
 #[cfg(target_os = "linux")]
 mod owner;
 mod recorder;
-mod recovery;
+mod restore;
 mod runs;
 pub mod serf_text;
 mod sled_threads;
-mod start;
 mod store;
 mod worker;
 
@@ -57,9 +54,9 @@ pub use backlog::Edit;
 pub use directory::{MAX_STORES_SET_ASIDE, is_locked};
 pub use drain::{store_drain, stored_drain};
 pub use error::{Found, OpenError};
-pub use last_run::Restored;
 pub use mailbox::Backlog;
 pub use recorder::{Recorder, State, Status, Watch};
+pub use restore::Restored;
 pub use runs::{HandlerId, HandlerIdentity, Payload, Process, Run, RunId, Stage};
 
 /// The schema of the store that this version writes.
@@ -135,7 +132,7 @@ pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), Ope
     let opening = supervise_thread("snapshot-open", "the snapshot reader", move || {
         #[cfg(target_os = "linux")]
         owner::act_as_owner_of(&config.path);
-        start::open(config, now)
+        restore::open(config, now)
     });
     let opening = opening.map_err(OpenError::io("start a thread for", &path))?;
     opening

@@ -4,12 +4,12 @@
 //! rebuilt. If both are damaged, their readable entries are merged. A copy to which the system refuses access may be
 //! intact, so the start fails if it may be the only one.
 //!
-//! See the [module documentation](super) for store, log, batch and image.
+//! See the [module documentation](crate::snapshot) for store, log, batch and image.
 
-use super::error::StorageError;
-use super::image::{Image, UNKNOWN_IDENTITY};
-use super::log::LogState;
-use super::store::is_environment_error;
+use crate::snapshot::error::StorageError;
+use crate::snapshot::image::{Image, UNKNOWN_IDENTITY};
+use crate::snapshot::log::LogState;
+use crate::snapshot::store::is_environment_error;
 
 /// The result of reading the store.
 pub(super) enum StoreState {

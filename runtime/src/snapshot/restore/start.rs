@@ -10,25 +10,25 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::sync::watch;
 
-use super::backlog::Runs;
-use super::batch::Batch;
-use super::directory::SnapshotDirectory;
-use super::disk::Disk;
-use super::error::{OpenError, StorageError};
-use super::image::{Image, Owner, UNKNOWN_IDENTITY};
-use super::mailbox::Mailbox;
-use super::recorder::Recorder;
 use super::recovery::{self, Recovered};
-use super::runs::{Run, RunId};
-use super::worker::{self, Progress, Worker};
-use super::{Loaded, SnapshotConfig, import};
 use crate::panics::supervise_thread;
+use crate::snapshot::backlog::Runs;
+use crate::snapshot::batch::Batch;
+use crate::snapshot::directory::SnapshotDirectory;
+use crate::snapshot::disk::Disk;
+use crate::snapshot::error::{OpenError, StorageError};
+use crate::snapshot::image::{Image, Owner, UNKNOWN_IDENTITY};
+use crate::snapshot::mailbox::Mailbox;
+use crate::snapshot::recorder::Recorder;
+use crate::snapshot::runs::{Run, RunId};
+use crate::snapshot::worker::{self, Progress, Worker};
+use crate::snapshot::{Loaded, SnapshotConfig, import};
 use fyrd_core::node::memory::Record;
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::time::Time;
 
-/// See [`super::open`].
-pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), OpenError> {
+/// See [`crate::snapshot::open`].
+pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), OpenError> {
     let prepared = import::prepare(&config, now)?;
     let text = prepared.text.unwrap_or_default();
     let mut loaded = Loaded {

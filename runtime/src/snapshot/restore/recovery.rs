@@ -1,14 +1,14 @@
 //! Recovers a node's state from the two copies of its snapshot, the store (a sled database) and the log:
 //! reads both, lets [`choice`] decide which to use, and applies the decision.
 
-use super::Loaded;
 use super::choice::{self, Decision, StoreState};
-use super::directory::SnapshotDirectory;
-use super::error::{OpenError, StorageError, close};
-use super::files::is_missing;
-use super::image::Image;
-use super::log::{self, LogState};
-use super::store::{self, Store, is_environment_error};
+use crate::snapshot::Loaded;
+use crate::snapshot::directory::SnapshotDirectory;
+use crate::snapshot::error::{OpenError, StorageError, close};
+use crate::snapshot::files::is_missing;
+use crate::snapshot::image::Image;
+use crate::snapshot::log::{self, LogState};
+use crate::snapshot::store::{self, Store, is_environment_error};
 
 /// The recovered state, and the store to which the node writes from now on.
 pub(super) struct Recovered {
