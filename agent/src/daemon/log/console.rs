@@ -6,41 +6,28 @@
 //!
 //! See [`crate::daemon::log`] for the terms *headline*, *detail*, *sink* and *monitor*.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
-use tracing::{Event, Metadata, Subscriber, warn};
+use tracing::{Event, Subscriber, warn};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::daemon::log::file::ReopenHandle;
-use crate::daemon::log::form::{self, LogFormat};
-pub use crate::daemon::log::line::{Level, LogLine, Sink, spawn_sink};
-use crate::daemon::log::output_thread::OutputThread;
-use crate::daemon::log::printer::Printer;
+use super::file::ReopenHandle;
+use super::form::{self, LogFormat};
+pub use super::line::{Level, LogLine, Sink, spawn_sink};
+use super::output_thread::OutputThread;
+use super::printer::Printer;
+pub use super::rate_limit::RATE_LIMITED_EVENT_NAME;
+use super::rate_limit::{RateLimiter, is_exempt_from_rate_limit};
 use crate::go::{self, printable};
 use crate::rpc::server::LogTap;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{self, Offered};
-
-/// The window of the rate limit, which applies to each logging call site separately.
-const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10);
-
-/// The maximum number of warnings and errors that one call site logs in a window. Further lines are only
-/// counted.
-const MAX_WARNINGS_PER_WINDOW: u32 = 20;
-
-/// Like [`MAX_WARNINGS_PER_WINDOW`], but for lower levels. It is higher, because a user who turns these
-/// levels on wants to see their lines.
-const MAX_VERBOSE_LINES_PER_WINDOW: u32 = 500;
-
-/// The `tracing` event name that marks an INFO line as rate-limited like a warning.
-pub const RATE_LIMITED_EVENT_NAME: &str = "limited";
 
 /// The number of recent lines, of all levels, that are kept for new `fyrd monitor` clients.
 pub const BACKLOG_LINES: usize = 512;
@@ -66,9 +53,6 @@ const COMPONENTS: [&str; 7] = [
     "serf",
     "memberlist",
 ];
-
-/// The number of characters that a summary shows of a suppressed line.
-const SAMPLE_CHARS: usize = 200;
 
 /// The agent's standard output. Clones share it.
 #[derive(Clone)]
@@ -461,106 +445,6 @@ impl<S: Subscriber> Layer<S> for LogLayer {
             }
         }
         self.console.log(LogLine::new(level, metadata.target(), &text));
-    }
-}
-
-/// True for the INFO lines about cluster events. They are not rate-limited, because many people read the log
-/// only for them, and there is just one for each event.
-fn is_exempt_from_rate_limit(metadata: &Metadata<'_>) -> bool {
-    *metadata.level() == tracing::Level::INFO
-        && matches!(metadata.target(), "agent" | "serf")
-        && metadata.name() != RATE_LIMITED_EVENT_NAME
-}
-
-/// Limits the rate of lines from each logging call site. Other members can trigger such lines, and must not
-/// be able to fill the disk or to displace other lines from the backlog.
-#[derive(Default)]
-struct RateLimiter(HashMap<Identifier, CallsiteWindow>);
-
-/// The rate limit state of one call site in the current window.
-struct CallsiteWindow {
-    /// The level for the summary of the suppressed lines. A log without DEBUG must not contain summaries of DEBUG
-    /// lines.
-    level: Level,
-    start: Instant,
-    logged_count: u32,
-    suppressed_count: u64,
-    /// The text of the first suppressed line, for the summary.
-    sample: String,
-}
-
-impl RateLimiter {
-    /// Returns true if the rate limit allows a line. `append_text` formats the line, and is called only if
-    /// the text is needed.
-    fn allow(
-        &mut self,
-        metadata: &Metadata<'_>,
-        now: Instant,
-        text: &mut String,
-        append_text: impl Fn(&mut String),
-    ) -> bool {
-        let window = self
-            .0
-            .entry(metadata.callsite())
-            .or_insert_with(|| CallsiteWindow {
-                level: Level::from(metadata.level()).min(Level::Warn),
-                start: now,
-                logged_count: 0,
-                suppressed_count: 0,
-                sample: String::new(),
-            });
-
-        // A window with suppressed lines stays open until `take_summaries` has reported them.
-        if window.suppressed_count == 0 && now.saturating_duration_since(window.start) >= RATE_LIMIT_WINDOW {
-            window.start = now;
-            window.logged_count = 0;
-        }
-
-        let passes = window.logged_count < max_lines_per_window(metadata);
-        if passes {
-            window.logged_count += 1;
-            append_text(text);
-        } else {
-            window.suppressed_count += 1;
-            if window.suppressed_count == 1 {
-                append_text(&mut window.sample);
-            }
-        }
-        passes
-    }
-
-    /// True if there are suppressed lines that no summary has reported yet.
-    fn has_suppressed_lines(&self) -> bool {
-        self.0.values().any(|window| window.suppressed_count > 0)
-    }
-
-    /// Returns a summary for each call site whose window has ended with suppressed lines, and resets that
-    /// window.
-    fn take_summaries(&mut self, now: Instant) -> Vec<(Level, String)> {
-        let mut summaries = Vec::new();
-        for window in self.0.values_mut() {
-            let is_over = now.saturating_duration_since(window.start) >= RATE_LIMIT_WINDOW;
-            if is_over && window.suppressed_count > 0 {
-                let count = window.suppressed_count;
-                let sample = std::mem::take(&mut window.sample);
-                let sample: String = sample.chars().take(SAMPLE_CHARS).collect();
-                let text = format!("Suppressed similar log lines ({count}): {sample}");
-                summaries.push((window.level, text));
-                window.start = now;
-                window.logged_count = 0;
-                window.suppressed_count = 0;
-            }
-        }
-        summaries
-    }
-}
-
-/// The maximum number of lines that this call site may log in one window.
-fn max_lines_per_window(metadata: &Metadata<'_>) -> u32 {
-    match *metadata.level() {
-        tracing::Level::ERROR | tracing::Level::WARN => MAX_WARNINGS_PER_WINDOW,
-        _ if metadata.name() == RATE_LIMITED_EVENT_NAME => MAX_WARNINGS_PER_WINDOW,
-        _ => MAX_VERBOSE_LINES_PER_WINDOW,
     }
 }
 

@@ -17,4 +17,5 @@ pub(super) mod form;
 mod line;
 mod output_thread;
 mod printer;
+mod rate_limit;
 pub(super) mod syslog;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::scripts::environment::SECRET_VARIABLES;
+use fyrd_runtime::problem::Problem;
 
 #[test]
 fn every_option_has_a_unique_name() {

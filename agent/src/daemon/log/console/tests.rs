@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::*;
+use crate::daemon::log::rate_limit::{
+    MAX_VERBOSE_LINES_PER_WINDOW, MAX_WARNINGS_PER_WINDOW, RATE_LIMIT_WINDOW,
+};
 use tracing::{debug, info};
 
 #[derive(Clone, Default)]
