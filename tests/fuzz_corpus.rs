@@ -487,8 +487,17 @@ fn keyrings() -> Vec<Vec<u8>> {
 
 fn snapshots() -> Vec<Vec<u8>> {
     [
-        "alive: b 127.0.0.9:17913\nalive: a b 127.0.0.9:17911\nclock: 1\nevent-clock: 2\nquery-clock: 1\nleave\nclock: 2\n",
-        "alive: self 10.0.0.1:7946\nalive: n [fe80::1]:7946\nnot-alive: n\nalive: n [::ffff:10.0.0.2]:7946\n",
+        "alive: b 127.0.0.9:17913\n\
+         alive: a b 127.0.0.9:17911\n\
+         clock: 1\n\
+         event-clock: 2\n\
+         query-clock: 1\n\
+         leave\n\
+         clock: 2\n",
+        "alive: self 10.0.0.1:7946\n\
+         alive: n [fe80::1]:7946\n\
+         not-alive: n\n\
+         alive: n [::ffff:10.0.0.2]:7946\n",
         "clock: 4611686018427387904\nclock: 18446744073709551616\nclock: +1\nevent-clock: -1\n",
         "coordinate: {\"Vec\":[0,0]}\n# a comment\nnonsense\nalive: \nalive: x y\nalive:  1.2.3.4:0\n",
         "alive: a 1.2.3.4:5\r\nleave\nalive: \u{e9} 1.2.3.4:6\nalive: a 1.2.3.4:7\nalive: cut off",

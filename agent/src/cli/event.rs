@@ -59,8 +59,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         rpc::show_list_warnings(terminal, &stats);
         if stats::WAITING_FOR_JOIN.get(&stats).is_some() {
             terminal.help(
-                "Note: the event waits for the agent to join its cluster, for at most 60 s. If the agent crashes \
-                 before that, the event is lost.\n",
+                "Note: the event waits for the agent to join its cluster, for at most 60 s. If the agent \
+                 crashes before that, the event is lost.\n",
             );
         }
         Ok(())

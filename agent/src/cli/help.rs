@@ -226,12 +226,17 @@ mod tests {
     fn command_help_shows_usage_wrapped_description_examples_and_grouped_options() {
         let command = Command::new("try")
             .about("Tries")
-            .long_about("First paragraph.\n\nup\tGo up.\ndown\tGo down.\n\nSecond one, which is so long that it has to be broken somewhere near to its end.")
+            .long_about(
+                "First paragraph.\n\n\
+                 up\tGo up.\n\
+                 down\tGo down.\n\n\
+                 Second one, which is so long that it has to be broken somewhere near to its end.",
+            )
             .override_usage("try [options] name\ntry -now")
-.after_help("# Hurry\nfyrd try \\\n\t-now")
+            .after_help("# Hurry\nfyrd try \\\n\t-now")
             .args([
-flags::string("a-rather-long-name", "<pattern>", "Explained below.").help_heading("Rare"),
-flags::boolean("now", "At once."),
+                flags::string("a-rather-long-name", "<pattern>", "Explained below.").help_heading("Rare"),
+                flags::boolean("now", "At once."),
             ]);
         let expected = r"Usage: fyrd try [options] name
        fyrd try -now

@@ -13,7 +13,8 @@ pub(super) fn define() -> Command {
         .about("Leave the cluster gracefully and stop the agent")
         .long_about(
             "Tell the agent to leave the cluster gracefully and exit. Other members list the node as left \
-             rather than failed, and do not try to reconnect to it. To remove another member, use 'force-leave'.",
+             rather than failed, and do not try to reconnect to it. To remove another member, use \
+             'force-leave'.",
         )
         .after_help("fyrd leave")
         .override_usage("leave")

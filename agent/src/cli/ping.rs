@@ -25,10 +25,10 @@ pub(super) fn define() -> Command {
     Command::new("ping")
         .about("Test the network path to a member or address")
         .long_about(
-            "Test the path from the agent to another host: UDP, full-size UDP (MTU), TCP, the encryption key \
-             and the label. The output shows the round-trip time, the packet loss, the path taken, and the likely cause of \
-             each failure. The target can be a Serf agent and does not have to be a member. Each address of a host name is tested. A ping never \
-             causes a join.\n\n\
+            "Test the path from the agent to another host: UDP, full-size UDP (MTU), TCP, the encryption \
+             key and the label. The output shows the round-trip time, the packet loss, the path taken, and \
+             the likely cause of each failure. The target can be a Serf agent and does not have to be a \
+             member. Each address of a host name is tested. A ping never causes a join.\n\n\
              The exit code is 0 if all tests pass, 2 if only some pass, 3 if a target does not answer at \
              all, and 1 if the tests could not run.",
         )

@@ -69,8 +69,8 @@ fn check_owner(path: &Path) -> Result<(), Problem> {
         return Ok(());
     }
     Err(format!(
-        "{} belongs neither to you nor to the administrators, so its owner could run programs as SYSTEM. Check its \
-         content, then delete it or run: icacls \"{0}\" /setowner *S-1-5-32-544 /T",
+        "{} belongs neither to you nor to the administrators, so its owner could run programs as SYSTEM. \
+         Check its content, then delete it or run: icacls \"{0}\" /setowner *S-1-5-32-544 /T",
         path.display()
     )
     .into())

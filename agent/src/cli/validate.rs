@@ -120,8 +120,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     }
     if paths.is_empty() && main_pid.is_none() {
         terminal.help(&format!(
-            "No configuration file was read, only flags and environment variables. To check the configuration of \
-             the installed service, run: {VALIDATE_SERVICE_COMMAND}\n"
+            "No configuration file was read, only flags and environment variables. To check the \
+             configuration of the installed service, run: {VALIDATE_SERVICE_COMMAND}\n"
         ));
     }
     if is_valid { Ok(()) } else { Err(Failure::Exit(1)) }

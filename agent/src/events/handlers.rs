@@ -94,8 +94,8 @@ impl Order {
             "" | "sequential" => Ok(Order::Sequential),
             "independent" => Ok(Order::Independent),
             _ => Err(format!(
-                "Invalid handler order: '{text}'. It must be sequential (one script at a time, in event order) or \
-                 independent (a separate queue for each handler)"
+                "Invalid handler order: '{text}'. It must be sequential (one script at a time, in event \
+                 order) or independent (a separate queue for each handler)"
             )
             .into()),
         }

@@ -187,7 +187,8 @@ impl AgentCollector {
             )?;
             writer.info(
                 "primary_key",
-                "The primary key, which encrypts; more than one fingerprint in a cluster means an unfinished rotation",
+                "The primary key, which encrypts; more than one fingerprint in a cluster means an \
+                 unfinished rotation",
                 &[
                     ("fingerprint", &keys.fingerprint.to_string()),
                     ("cipher", &keys.cipher.to_string()),
@@ -365,8 +366,8 @@ impl AgentCollector {
         }
         writer.counters(
             "handler_runs",
-            "Handler runs by result: done, failed, ended (timed out), dropped (queue full), or unsent (response not \
-             sent)",
+            "Handler runs by result: done, failed, ended (timed out), dropped (queue full), or unsent \
+             (response not sent)",
             runs.iter().map(|(labels, count)| (&labels[..], *count)),
         )?;
 
@@ -534,8 +535,8 @@ fn network(writer: &mut MetricWriter<'_>, statistics: &Statistics) -> fmt::Resul
         )?;
         writer.gauges(
             "guest_ports",
-            "Allocated ports on this gateway: advertised by a guest, kept as a spare, or reserved for a departed \
-             guest",
+            "Allocated ports on this gateway: advertised by a guest, kept as a spare, or reserved for a \
+             departed guest",
             [
                 (&[("use", "active")][..], guests.active as f64),
                 (&[("use", "spare")][..], guests.spare as f64),

@@ -85,8 +85,8 @@ impl std::fmt::Display for Stale {
         write!(f, "Refused by replay_window={}s: ", width.as_secs())?;
         if *skew > DAY {
             return f.write_str(
-                "the packet has no timestamp, or a very old one; set replay_window on every member (Serf does not \
-                 support it)",
+                "the packet has no timestamp, or a very old one; set replay_window on every member (Serf \
+                 does not support it)",
             );
         }
 

@@ -81,7 +81,11 @@ impl Rotation {
     ) -> Result<Rotation, Problem> {
         // The leader must persist its revocations, because it keeps sending them to hosts that are offline.
         if driver.cannot_save_keyring().await {
-            return Err("this agent's disk is full or read-only. Nothing was changed; run the command on another host".into());
+            return Err(
+                "this agent's disk is full or read-only. Nothing was changed; run the command on another \
+                 host"
+                    .into(),
+            );
         }
 
         let keys = driver.keys().await.map_err(|stopped| stopped.to_string())?;

@@ -203,13 +203,20 @@ impl HostKeys {
         let own = self.own();
         self.change(|list, today| {
             let trust = Trust::of(list, TrustPolicy::All);
-            let revoked = trust.revoked.iter().filter(|(key, _)| key.fingerprint() == wanted);
+            let revoked = trust
+                .revoked
+                .iter()
+                .filter(|(key, _)| key.fingerprint() == wanted);
             let revocations = revoked.flat_map(|(_, entries)| entries);
-            let mut claims: Vec<Claim> = revocations.map(|entry| Claim::Restore(entry.statement.id)).collect();
+            let mut claims: Vec<Claim> = revocations
+                .map(|entry| Claim::Restore(entry.statement.id))
+                .collect();
 
             for (name, first) in list.first_keys.iter().filter(|(name, _)| *name != self.name) {
                 let key = list.presented_key(name).filter(|key| key.fingerprint() == wanted);
-                let Some((key, current)) = key.zip(trust.key(name)) else { continue };
+                let Some((key, current)) = key.zip(trust.key(name)) else {
+                    continue;
+                };
                 // Repeat another host's confirmation, because the theft of that host would void it.
                 if key != current || trust.confirmation(name).is_some() {
                     let replaces = if key == current { first.id } else { current };
@@ -223,8 +230,9 @@ impl HostKeys {
 
             if claims.is_empty() {
                 return Err(format!(
-                    "no changed or revoked host key has the fingerprint '{fingerprint}'. If the host has just \
-                     started, try again in a minute. If 'fyrd keys hosts' lists the key, it needs no confirmation"
+                    "no changed or revoked host key has the fingerprint '{fingerprint}'. If the host has \
+                     just started, try again in a minute. If 'fyrd keys hosts' lists the key, it needs no \
+                     confirmation"
                 )
                 .into());
             }

@@ -119,7 +119,13 @@ fn the_example_handlers_answer_queries_restart_services_and_report_failures() {
     assert_eq!(failure_posts().lines().count(), 1, "{}", failure_posts());
 
     // A service that fails to start halts the rolling restart.
-    hosts.succeed(1, "printf '[Service]\\nExecStart=/usr/bin/false\\nType=oneshot\\n' >/etc/systemd/system/web.service; systemctl daemon-reload");
+    hosts.succeed(
+        1,
+        "printf '[Service]\\n\
+         ExecStart=/usr/bin/false\\n\
+         Type=oneshot\\n\
+         ' >/etc/systemd/system/web.service; systemctl daemon-reload",
+    );
     let second = hosts.succeed(2, started);
     hosts.succeed(0, "fyrd event rolling-restart web.service");
     until("w1 stays drained", || {

@@ -132,7 +132,10 @@ fn a_leave_stores_queued_jobs_and_the_restart_repeats_an_unfinished_one() {
     agent.signal("INT");
     assert_eq!(agent.wait_for_exit(), Some(0));
     assert_eq!(agent.lines("jobs"), ["slow"]);
-    agent.wait_for_log("Keeping once jobs that could not start before the shutdown: 1 ('user=job' for event 'retire' (Lamport time 2))");
+    agent.wait_for_log(
+        "Keeping once jobs that could not start before the shutdown: 1 ('user=job' for event 'retire' \
+         (Lamport time 2))",
+    );
 
     agent.write("go", "");
     agent.restart();

@@ -273,7 +273,8 @@ fn answers_that_cannot_be_sent_are_logged() {
         asker.cli(&["join", &agent.address()]).success();
         let refused = |query: &str, reason: &str| {
             agent.wait_for_log(&format!(
-                "[WARN] agent: Failed to respond to query 'query: {query}': failed to respond to key query: {reason}"
+                "[WARN] agent: Failed to respond to query 'query: {query}': failed to respond to key \
+                 query: {reason}"
             ));
         };
 
@@ -417,8 +418,8 @@ fn a_large_response_arrives_intact_unless_it_exceeds_the_limit() {
 
     assert_eq!(answer(&peer, "most"), None);
     agent.wait_for_log(
-        "[WARN] agent: Failed to respond to query 'query: most': script 'head -c 2000000 /dev/zero | tr '\\0' \
-         m' generated 2000000 bytes of output, but a response is limited to 1048576",
+        "[WARN] agent: Failed to respond to query 'query: most': script 'head -c 2000000 /dev/zero | tr \
+         '\\0' m' generated 2000000 bytes of output, but a response is limited to 1048576",
     );
 
     agent.cli(&["event", "e"]).success();
@@ -497,7 +498,8 @@ fn zombies_of(agent: &Agent) -> usize {
 fn a_slow_handler_delays_no_query_and_no_gossip() {
     let agent = builder(Kind::Fyrd, "n1")
         .args([
-            "-event-handler=user:slow,query:route=test $SERF_EVENT = query || { echo $$ >>slow; sleep 60; }; echo routed",
+            "-event-handler=user:slow,query:route=test $SERF_EVENT = query || { echo $$ >>slow; sleep 60; \
+             }; echo routed",
             "-event-handler=user:quick=echo >>quick",
             "-event-handler=query:ping=echo pong",
         ])

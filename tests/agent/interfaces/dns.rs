@@ -335,7 +335,8 @@ fn invalid_and_exposed_dns_addresses_are_reported() {
         .arg("-dns-addr=[::]:0")
         .start();
     open.wait_for_log(
-        "Warning: anyone who can reach [::]:0 can look up the names, tags and addresses of all members over DNS",
+        "Warning: anyone who can reach [::]:0 can look up the names, tags and addresses of all members \
+         over DNS",
     );
     assert_eq!(server.agent.log_count("can look up the names"), 0);
 }

@@ -73,7 +73,10 @@ fn the_client_limit_evicts_idle_clients_and_then_refuses_with_a_reason() {
     for command in ["members", "info"] {
         assert!(agent.cli(&[command]).success().contains("n1"));
     }
-    agent.wait_for_log("[WARN] agent.ipc: Closed the longest-idle client: the limit of 40 connections (rpc_max_clients) is reached");
+    agent.wait_for_log(
+        "[WARN] agent.ipc: Closed the longest-idle client: the limit of 40 connections (rpc_max_clients) \
+         is reached",
+    );
 
     let mut subscribed: Vec<TcpStream> = Vec::new();
     while subscribed.len() < 40 {
@@ -99,7 +102,10 @@ fn the_client_limit_evicts_idle_clients_and_then_refuses_with_a_reason() {
         "Error connecting to Serf agent: Too many RPC clients: the limit of 40 connections (rpc_max_clients) is reached, and none is idle"
     );
     assert!(start.elapsed() < Duration::from_secs(60));
-    agent.wait_for_log("[WARN] agent.ipc: Refused client: the limit of 40 connections (rpc_max_clients) is reached, and none is idle");
+    agent.wait_for_log(
+        "[WARN] agent.ipc: Refused client: the limit of 40 connections (rpc_max_clients) is reached, and \
+         none is idle",
+    );
 
     drop(subscribed);
     assert!(agent.cli(&["members"]).success().contains("n1"));

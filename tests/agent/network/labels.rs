@@ -156,7 +156,8 @@ fn an_invalid_label_is_refused_at_the_start() {
         (
             &long[..100],
             "small.toml",
-            "udp_buffer_size = 1100 in profile 'small.toml' leaves too little room after the label, must be at least 1126"
+            "udp_buffer_size = 1100 in profile 'small.toml' leaves too little room after the label, must \
+             be at least 1126"
                 .to_owned(),
         ),
     ] {

@@ -92,7 +92,8 @@ fn check_link_local_rpc(network: &SwitchedNetwork, seed: &Agent) {
     assert_eq!(joined.code, Some(1));
     assert!(
         joined.stdout.contains(
-            "connect: invalid argument: a link-local address needs an interface; set -iface, or add a scope to -bind, as in [fe80::1%eth0]"
+            "connect: invalid argument: a link-local address needs an interface; set -iface, or add a \
+             scope to -bind, as in [fe80::1%eth0]"
         ),
         "{joined:?}"
     );

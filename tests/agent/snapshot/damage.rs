@@ -198,7 +198,10 @@ fn a_host_whose_disk_hangs_can_still_be_drained() {
     subject.cli(&["drain", "-wait=0s", "-reason=disk"]).success();
     let members = subject.members().expect("its members");
     assert_eq!(members[0].tags["drain"], "disk");
-    subject.wait_for_log("Failed to save the drain state in the snapshot, so a restart will undo the change: the disk is not responding");
+    subject.wait_for_log(
+        "Failed to save the drain state in the snapshot, so a restart will undo the change: the disk is \
+         not responding",
+    );
 }
 
 /// All files below a directory.

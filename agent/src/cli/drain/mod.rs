@@ -25,17 +25,18 @@ pub(super) fn define() -> Command {
     Command::new("drain")
         .about("Take this host out of service, or put it back")
         .long_about(
-            "Take this host out of service for maintenance. Load balancers and DNS names that Fyrd manages \
-             stop using the host, but the agent remains a member. The command returns once the change has \
-             reached the cluster and -wait has elapsed, so that requests in flight can finish.\n\n\
-             The agent sends the change to each live member over TCP, and the command warns if any does not \
-             confirm it. With more than 16 other live members, the agent sends it to only one, and gossip \
-             spreads it from there; if that member does not answer over UDP, the agent sends it to 16. If there \
-             are other live members and none confirms the change, the command fails, but the change stays in \
-             effect on this host.\n\n\
-             With -off, the agent runs the host's health checks and puts the host back in service when they \
-             pass. If they do not pass within -timeout, the command lists the failing checks and fails. The \
-             drain still ends, but the host stays out of service until the checks pass.\n\n\
+            "Take this host out of service for maintenance. Load balancers and DNS names that Fyrd \
+             manages stop using the host, but the agent remains a member. The command returns once the \
+             change has reached the cluster and -wait has elapsed, so that requests in flight can \
+             finish.\n\n\
+             The agent sends the change to each live member over TCP, and the command warns if any does \
+             not confirm it. With more than 16 other live members, the agent sends it to only one, and \
+             gossip spreads it from there; if that member does not answer over UDP, the agent sends it to \
+             16. If there are other live members and none confirms the change, the command fails, but the \
+             change stays in effect on this host.\n\n\
+             With -off, the agent runs the host's health checks and puts the host back in service when \
+             they pass. If they do not pass within -timeout, the command lists the failing checks and \
+             fails. The drain still ends, but the host stays out of service until the checks pass.\n\n\
              A drain is stored in the tag 'drain', so it also works with a Serf agent. It survives a \
              restart if the agent has a snapshot or a tags file; otherwise the command prints a warning.",
         )

@@ -26,8 +26,8 @@ pub fn reject_if_taken_as_value(command: &Command, words: &[OsString]) -> Result
         {
             if let Some(key_flag) = intended_key_flag(next) {
                 return Err(format!(
-                    "-{name} has no value, so it would take -{key_flag} as its value. Give -{name} a value, or remove \
-                     it; an unset shell variable can cause this. {PLAINTEXT_ADVICE}"
+                    "-{name} has no value, so it would take -{key_flag} as its value. Give -{name} a \
+                     value, or remove it; an unset shell variable can cause this. {PLAINTEXT_ADVICE}"
                 )
                 .into());
             }
@@ -39,8 +39,9 @@ pub fn reject_if_taken_as_value(command: &Command, words: &[OsString]) -> Result
             && let Some(key_flag) = key_flag_after_quote(value)
         {
             return Err(format!(
-                "the value of -{name} contains a quote followed by -{key_flag}, which would be ignored. On Windows, a \
-                 backslash before the closing quote escapes it; remove that backslash. {PLAINTEXT_ADVICE}"
+                "the value of -{name} contains a quote followed by -{key_flag}, which would be ignored. \
+                 On Windows, a backslash before the closing quote escapes it; remove that backslash. \
+                 {PLAINTEXT_ADVICE}"
             )
             .into());
         }

@@ -33,8 +33,8 @@ impl<'a> StrayArgument<'a> {
         let key_flag = self.key_flag?;
         powershell::looks_split(self.before.last()?, self.word).then(|| {
             format!(
-                "{self} is not a flag, so -{key_flag} after it would be ignored. PowerShell splits an unquoted \
-                 flag at '.' or '['; put each such flag in quotes, as in \"-bind=10.0.0.1\""
+                "{self} is not a flag, so -{key_flag} after it would be ignored. PowerShell splits an \
+                 unquoted flag at '.' or '['; put each such flag in quotes, as in \"-bind=10.0.0.1\""
             )
         })
     }

@@ -89,8 +89,9 @@ fn dependents(unit: &Unit) -> Option<String> {
     let names = Vec::from_iter(unit.dependents()).join(", ");
     (!names.is_empty()).then(|| {
         format!(
-            "units that start or require {}, even when it is disabled: {names}. Change them to fyrd.service, or \
-             Serf can take Fyrd's ports at the next boot: see moving-from-serf.md#dependent-units",
+            "units that start or require {}, even when it is disabled: {names}. Change them to \
+             fyrd.service, or Serf can take Fyrd's ports at the next boot: see \
+             moving-from-serf.md#dependent-units",
             unit.name
         )
     })
@@ -136,8 +137,9 @@ fn changed_settings(migration: &Migration<'_>) -> Vec<String> {
         && old.keyring_file.is_empty()
     {
         lines.push(format!(
-            "the key ({}) moves to /var/lib/fyrd/keyring, and the host gets a host key. Configuration management \
-             must not write encrypt_key or encrypt_key_file into /etc/fyrd: the agent would not start",
+            "the key ({}) moves to /var/lib/fyrd/keyring, and the host gets a host key. Configuration \
+             management must not write encrypt_key or encrypt_key_file into /etc/fyrd: the agent would not \
+             start",
             keys.primary().fingerprint()
         ));
     }
@@ -218,7 +220,11 @@ fn program_warnings(migration: &Migration<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     let has_handlers = !source.options.event_handlers.is_empty() || !source.options.handler_dir.is_empty();
     if has_handlers {
-        lines.push("event handlers run as the fyrd user: they can write only to /var/lib/fyrd and /run/fyrd, and cannot use sudo".to_owned());
+        lines.push(
+            "event handlers run as the fyrd user: they can write only to /var/lib/fyrd and /run/fyrd, and \
+             cannot use sudo"
+                .to_owned(),
+        );
     }
 
     let paths = paths_in(migration.after);
@@ -266,9 +272,17 @@ fn program_warnings(migration: &Migration<'_>) -> Vec<String> {
     }
 
     if has_handlers {
-        lines.push("after downtime, handlers catch up on missed user events, even an old 'shutdown': see moving-from-serf.md#check-your-handlers".to_owned());
+        lines.push(
+            "after downtime, handlers catch up on missed user events, even an old 'shutdown': see \
+             moving-from-serf.md#check-your-handlers"
+                .to_owned(),
+        );
         if ignores_address_changes(source, executables()) {
-            lines.push("handlers take member-join but not member-update, so they keep the old address of a host that moves".to_owned());
+            lines.push(
+                "handlers take member-join but not member-update, so they keep the old address of a host \
+                 that moves"
+                    .to_owned(),
+            );
         }
     }
     lines

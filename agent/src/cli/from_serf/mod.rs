@@ -30,11 +30,11 @@ pub(super) fn define() -> Command {
         .about("Migrate a host from Serf's systemd unit to fyrd.service")
         .long_about(
             "Copy the configuration, flags, keys, tags and snapshot of the systemd unit that runs Serf to \
-             /etc/fyrd and /var/lib/fyrd, and list what changes under fyrd.service. The unit may run Serf or \
-             Fyrd. Its own files stay unchanged, and nothing is replaced until all copies are validated. \
-             Requires Linux and root.\n\n\
-             This command only copies files. The script in moving-from-serf.md also switches the services, and \
-             checks that the host has rejoined its cluster.\n\n\
+             /etc/fyrd and /var/lib/fyrd, and list what changes under fyrd.service. The unit may run Serf \
+             or Fyrd. Its own files stay unchanged, and nothing is replaced until all copies are \
+             validated. Requires Linux and root.\n\n\
+             This command only copies files. The script in moving-from-serf.md also switches the services, \
+             and checks that the host has rejoined its cluster.\n\n\
              DIR holds Serf's configuration, if that is not where the unit's flags say, or if the unit no \
              longer exists.\n\n\
              Errors are printed to stderr. The exit code is 1 after an error, and 2 after a usage error.",

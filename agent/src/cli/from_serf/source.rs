@@ -77,7 +77,8 @@ impl Source {
                 return Err(format!("found no .json file in '{}'; {advice}", directory.display()).into());
             }
             unread.push(format!(
-                "the unit has no settings, so the agent runs with the defaults, unencrypted. {OTHER_SUPERVISORS}"
+                "the unit has no settings, so the agent runs with the defaults, unencrypted. \
+                 {OTHER_SUPERVISORS}"
             ));
         }
         if let Some(reason) = unread.last()
@@ -85,8 +86,8 @@ impl Source {
             && !options.has_key()
         {
             return Err(format!(
-                "found no encryption key, but {reason}. To avoid running unencrypted, add the key to a file in \
-                 DIR, or {ASK_FOR_UNIT} and omit DIR"
+                "found no encryption key, but {reason}. To avoid running unencrypted, add the key to a \
+                 file in DIR, or {ASK_FOR_UNIT} and omit DIR"
             )
             .into());
         }
@@ -155,11 +156,13 @@ fn find_unit(name: Option<&str>, has_directory: bool) -> Result<Option<Unit>, Pr
         _ if unit.is_some() => Ok(unit),
         None if has_directory => Ok(None),
         None => Err(format!(
-            "there is no {DEFAULT_UNIT}; {ASK_FOR_UNIT}, or give Serf's config directory if the unit is gone. \
-             {OTHER_SUPERVISORS}"
+            "there is no {DEFAULT_UNIT}; {ASK_FOR_UNIT}, or give Serf's config directory if the unit is \
+             gone. {OTHER_SUPERVISORS}"
         )
         .into()),
-        Some(name) => Err(format!("-unit={name}: systemd cannot load such a service. {OTHER_SUPERVISORS}").into()),
+        Some(name) => {
+            Err(format!("-unit={name}: systemd cannot load such a service. {OTHER_SUPERVISORS}").into())
+        }
     }
 }
 

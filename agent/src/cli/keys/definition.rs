@@ -13,23 +13,24 @@ pub fn define() -> Command {
              use\tMake an installed key the primary key.\n\
              remove\tRemove an old key. Refuses if that could lock out a live or failed member.\n\
              list\tList the installed keys and how many members have each.\n\
-             export\tPrint the cluster's current key, for a new host or one that missed a rotation. Refuses \
-             if the members that answer use different primary keys.\n\
+             export\tPrint the cluster's current key, for a new host or one that missed a rotation. \
+             Refuses if the members that answer use different primary keys.\n\
              rotate\tReplace the current key: install a new key, use it, and remove the old one. Generates \
              the new key unless you supply one.\n\n\
              All keys in a keyring decrypt; the primary key encrypts. Keys are shown by fingerprint, and \
-             you can refer to an installed key by its fingerprint. A change fails unless every live \
-             member confirms it. It is safe to run a failed command again.\n\n\
-             Run 'rotate' on one host only: rotations that start at the same time can stop each other. \
-             A rotation waits for all members to confirm each step. If a member has failed, the rotation stops \
-             safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to two minutes \
-             for a member that has left, in case it is rebooting (see -timeout). If it does not return, they \
-             print a warning and continue, and the member is locked out unless it has the new key.\n\n\
+             you can refer to an installed key by its fingerprint. A change fails unless every live member \
+             confirms it. It is safe to run a failed command again.\n\n\
+             Run 'rotate' on one host only: rotations that start at the same time can stop each other. A \
+             rotation waits for all members to confirm each step. If a member has failed, the rotation \
+             stops safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to \
+             two minutes for a member that has left, in case it is rebooting (see -timeout). If it does \
+             not return, they print a warning and continue, and the member is locked out unless it has the \
+             new key.\n\n\
              An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
              'remove' and 'rotate' warn about members that would lose them.\n\n\
-             Put the new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' has \
-             succeeded. An agent that restarts with it earlier has only that key, and is isolated until the \
-             others use it too.\n\n\
+             Put the new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' \
+             has succeeded. An agent that restarts with it earlier has only that key, and is isolated \
+             until the others use it too.\n\n\
              Each host also has its own key pair, the host key. Fyrd uses host keys to lock out a stolen \
              host (-without) and to deliver a new key to hosts that were offline (-offline). Host keys \
              require an agent with -keyring-file. These subcommands manage them:\n\n\
@@ -37,12 +38,13 @@ pub fn define() -> Command {
              host.\n\
              trust\tAccept the new host key of a reinstalled host, or readmit a host that was locked out.\n\
              renew\tReplace this host's host key.\n\
-             token\tPrint a recovery token for a host that missed a rotation. Pass it to 'install -here' on \
-             that host.\n\n\
-             With -here, a subcommand applies only to the local agent, so you can distribute a new key over \
-             SSH instead of gossip. The agent needs a keyring file or a snapshot. Finish each step on all hosts before you start the next:\n\n\
-             install -here\tRead the new key from standard input. The key is 'held back' (hidden from other \
-             members) until the last step.\n\
+             token\tPrint a recovery token for a host that missed a rotation. Pass it to 'install -here' \
+             on that host.\n\n\
+             With -here, a subcommand applies only to the local agent, so you can distribute a new key \
+             over SSH instead of gossip. The agent needs a keyring file or a snapshot. Finish each step on \
+             all hosts before you start the next:\n\n\
+             install -here\tRead the new key from standard input. The key is 'held back' (hidden from \
+             other members) until the last step.\n\
              use -here\tMake the new key the primary key.\n\
              remove -here\tRemove all other keys. To cancel the change instead, pass the new key's \
              fingerprint.\n\n\

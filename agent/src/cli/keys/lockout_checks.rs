@@ -90,8 +90,8 @@ pub(super) fn nothing_removed_warning(key: &Key, survey: &Survey) -> Option<Stri
     let is_complete = survey.response_count == survey.queried_count && !survey.is_truncated;
     (is_complete && survey.holder_count(key) == 0).then(|| {
         format!(
-            "Warning: no member had the key {}, so nothing was removed. 'fyrd keys list' shows the keys that are \
-             still valid.\n",
+            "Warning: no member had the key {}, so nothing was removed. 'fyrd keys list' shows the keys \
+             that are still valid.\n",
             display_name(key)
         )
     })

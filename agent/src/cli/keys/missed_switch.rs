@@ -45,8 +45,8 @@ pub(super) async fn switch_if_rotation_missed(
     if !(silent.is_empty() && survey.failed_or_leaving.is_empty()) {
         lockout_warnings::warn_of_missing_members(terminal, &survey, &silent);
         terminal.help(
-            "This host seems to have missed a rotation, so it switches without them. Any of them that lacks this \
-             key will be locked out.\n",
+            "This host seems to have missed a rotation, so it switches without them. Any of them that \
+             lacks this key will be locked out.\n",
         );
     }
 

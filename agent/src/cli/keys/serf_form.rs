@@ -102,8 +102,8 @@ async fn is_listing_safe_for_serf(terminal: &mut Terminal<'_>, client: &mut Clie
     }
 
     terminal.help(&format!(
-        "Warning: not checking that all members have the key, because listing {count} keys can crash Serf 0.9.4. \
-         Remove old keys with 'keys -remove=KEY -force'.\n"
+        "Warning: not checking that all members have the key, because listing {count} keys can crash Serf \
+         0.9.4. Remove old keys with 'keys -remove=KEY -force'.\n"
     ));
     false
 }
@@ -151,8 +151,8 @@ fn refuse_partial_switch(terminal: &mut Terminal<'_>, survey: &Survey, key: &Key
     }
 
     terminal.help(&format!(
-        "Nothing was changed: {} is missing on {lacking} of {asked} members, which would be locked out. Repeat \
-         'keys -install', then this command, or pass -force to use the key anyway.\n",
+        "Nothing was changed: {} is missing on {lacking} of {asked} members, which would be locked out. \
+         Repeat 'keys -install', then this command, or pass -force to use the key anyway.\n",
         survey::display_name(key)
     ));
     terminal.line("");

@@ -30,9 +30,9 @@ pub(super) fn define() -> Command {
     Command::new("query")
         .about("Send a query and print the responses")
         .long_about(
-            "Send a query, with an optional payload, to all members or to those that match the filters. Each \
-             member runs its matching query handler and responds with the output. Acknowledgements and \
-             responses are printed as they arrive, until the query times out.",
+            "Send a query, with an optional payload, to all members or to those that match the filters. \
+             Each member runs its matching query handler and responds with the output. Acknowledgements \
+             and responses are printed as they arrive, until the query times out.",
         )
         .after_help(
             "# Run the handler for query:uptime on all web servers\n\
@@ -47,8 +47,8 @@ pub(super) fn define() -> Command {
             flags::list(
                 "tag",
                 "<key>=<regexp>",
-                "Query only nodes whose tag matches. As in Serf, the pattern is not anchored: role=web also \
-                 matches role=webdb. Can be repeated.",
+                "Query only nodes whose tag matches. As in Serf, the pattern is not anchored: role=web \
+                 also matches role=webdb. Can be repeated.",
             ),
             flags::duration(
                 "timeout",
@@ -63,8 +63,9 @@ pub(super) fn define() -> Command {
             flags::string(
                 "require",
                 "all|<n>",
-                "Exit with 1 unless all matching members, including failed ones, or this many, respond. Returns as \
-                 soon as the result is known, and lists the members without a response on stderr.",
+                "Exit with 1 unless all matching members, including failed ones, or this many, respond. \
+                 Returns as soon as the result is known, and lists the members without a response on \
+                 stderr.",
             ),
             flags::boolean("no-ack", "Do not request acknowledgements."),
             flags::integer(

@@ -85,7 +85,8 @@ pub(super) fn load(flags: &Flags, trial: &Trial, memory: Option<u64>) -> Result<
     let needed = load.memory(nodes);
     match memory {
         Some(memory) if needed > memory as f64 => Err(format!(
-            "This simulation needs about {:.0} GB of memory, but this machine has {:.0} GB. Lower -duration or -nodes",
+            "This simulation needs about {:.0} GB of memory, but this machine has {:.0} GB. Lower \
+             -duration or -nodes",
             (needed / 1e9).ceil(),
             (memory as f64 / 1e9).floor()
         )

@@ -21,8 +21,8 @@ pub fn clear_misplaced_keys(options: &mut Options) -> Vec<Problem> {
         if looks_like_key(path) && !Path::new(path).exists() {
             path.clear();
             errors.push(Problem::from(format!(
-                "{name} takes the path of a file, but its value looks like a key, and no such file exists. Put the key \
-                 into a file, or pass it with -encrypt (encrypt_key)"
+                "{name} takes the path of a file, but its value looks like a key, and no such file \
+                 exists. Put the key into a file, or pass it with -encrypt (encrypt_key)"
             )));
         }
     }

@@ -35,11 +35,15 @@ pub(super) fn wait_for_web_servers(checks: &Checks, tag_space: Result<(), Proble
     }
     info!(target: "agent", "This host is out of service until its web servers have started (unready={BOOTING})");
     checks.boot_until(async move {
-        if wait_for_removal(marker, BOOT_TIMEOUT).await { info!(target: "agent", "The web servers have started") } else { warn!(
+        if wait_for_removal(marker, BOOT_TIMEOUT).await {
+            info!(target: "agent", "The web servers have started")
+        } else {
+            warn!(
                 target: "agent",
-                "The web servers did not start within {BOOT_TIMEOUT:?}, so this host is no longer waiting for them; see \
-                 'systemctl list-jobs'"
-            ) }
+                "The web servers did not start within {BOOT_TIMEOUT:?}, so this host is no longer waiting \
+                 for them; see 'systemctl list-jobs'"
+            )
+        }
     });
 }
 

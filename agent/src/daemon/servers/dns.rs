@@ -47,7 +47,8 @@ impl DnsConfig {
         let open = !self.addr.ip().to_canonical().is_loopback();
         open.then(|| {
             format!(
-                "Warning: anyone who can reach {} can look up the names, tags and addresses of all members over DNS",
+                "Warning: anyone who can reach {} can look up the names, tags and addresses of all \
+                 members over DNS",
                 self.addr
             )
         })

@@ -47,8 +47,8 @@ impl HttpConfig {
         let open = !self.access_control.has_token() && !http::is_local(&self.addr);
         open.then(|| {
             format!(
-                "Warning: anyone who can reach {} can read members, tags and events; set -http-token-file=PATH to \
-                 require a token",
+                "Warning: anyone who can reach {} can read members, tags and events; set \
+                 -http-token-file=PATH to require a token",
                 self.addr
             )
         })

@@ -132,14 +132,20 @@ fn probe_ports(options: &Options, findings: &mut Findings) {
         match error.kind() {
             ErrorKind::AddrInUse if findings.is_for_running_agent() => {}
             ErrorKind::AddrInUse => findings.warn([format!(
-                "{key}: {addr} is already in use; ignore this if it is used by this agent, or by the one it will \
-                 replace"
+                "{key}: {addr} is already in use; ignore this if it is used by this agent, or by the one \
+                 it will replace"
             )]),
             ErrorKind::AddrNotAvailable => {
                 let ip = addr.ip();
-                findings.add(PreventsStartup, format!("{key}: {ip} is not an address of this host"));
+                findings.add(
+                    PreventsStartup,
+                    format!("{key}: {ip} is not an address of this host"),
+                );
             }
-            _ => findings.add(PreventsStartup, format!("{key}: {addr}: {}", go::os_error(&error))),
+            _ => findings.add(
+                PreventsStartup,
+                format!("{key}: {addr}: {}", go::os_error(&error)),
+            ),
         }
     }
 }

@@ -102,7 +102,8 @@ impl ReloadableSettings {
         let name = &options.node_name;
         if address::is_localhost_name(name) {
             found.warn([format!(
-                "Warning: the node name '{name}' is not unique to this host; set a unique name with -node (node_name)"
+                "Warning: the node name '{name}' is not unique to this host; set a unique name with -node \
+                 (node_name)"
             )]);
         }
 

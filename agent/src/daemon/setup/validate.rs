@@ -105,10 +105,15 @@ impl Findings {
 
     /// Warns about missing encryption, world-readable secrets, and ports without authentication.
     fn check_security(&mut self, options: &Options) {
-        self.warn_of_missing_option(if options.has_key() { options.encryption_step().ok().and_then(encryption::step_warning) } else { Some(
-                "gossip is not encrypted: anyone who can reach this host can join, read and forge messages; create a \
-                 key with 'fyrd keygen -out=FILE' and set encrypt_key_file or keyring_file",
-            ) });
+        self.warn_of_missing_option(if options.has_key() {
+            options.encryption_step().ok().and_then(encryption::step_warning)
+        } else {
+            Some(
+                "gossip is not encrypted: anyone who can reach this host can join, read and forge \
+                 messages; create a key with 'fyrd keygen -out=FILE' and set encrypt_key_file or \
+                 keyring_file",
+            )
+        });
 
         let token_file = &options.http_token_file;
         let secrets = [&options.encrypt_key_file, &options.keyring_file, token_file].into_iter();
@@ -163,8 +168,8 @@ impl Findings {
         let takes = |event: &str| filters().any(|filter| filter.event == event);
         if takes("member-join") && !takes("member-update") && !takes("*") {
             self.warn_of_missing_option(Some(
-                "event handlers take member-join, but none takes member-update, which is the only event when a member \
-                 quickly returns at a new address; add it to handlers that keep addresses",
+                "event handlers take member-join, but none takes member-update, which is the only event \
+                 when a member quickly returns at a new address; add it to handlers that keep addresses",
             ));
         }
     }
@@ -191,8 +196,8 @@ impl Findings {
             self.check_program(&format!("check '{}'", spec.name), &spec.command, Shell::System);
             if spec.finds_itself() {
                 self.warnings.push(format!(
-                    "check '{}' always passes, because its command matches its own command line: put one letter in \
-                     brackets, as in pgrep -f '[n]ginx'",
+                    "check '{}' always passes, because its command matches its own command line: put one \
+                     letter in brackets, as in pgrep -f '[n]ginx'",
                     spec.name
                 ));
             }

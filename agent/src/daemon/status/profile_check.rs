@@ -71,8 +71,8 @@ async fn compare_with_member(agent: &Agent, name: &str) -> Option<String> {
 fn mismatch_warning(name: &str, theirs: ProbeTiming, own: ProbeTiming) -> Option<String> {
     (theirs != own).then(|| {
         format!(
-            "{name} uses {}, but this agent uses {}. The faster profile may mark healthy members as failed: set \
-             the same -profile on all members",
+            "{name} uses {}, but this agent uses {}. The faster profile may mark healthy members as \
+             failed: set the same -profile on all members",
             describe_profile(theirs),
             describe_profile(own)
         )

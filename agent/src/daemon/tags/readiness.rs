@@ -32,8 +32,8 @@ pub(crate) fn add_drain(tags: &mut Tags, reason: String, has_checks: bool) {
 pub(crate) fn check_room_for_unready(tags: &Tags) -> Result<(), Problem> {
     check_encodable(&with_unready(tags, checks::MANY)).map_err(|reason| {
         format!(
-            "{reason}, including the space that health checks reserve for the tag '{UNREADY}': shorten or remove \
-             other tags"
+            "{reason}, including the space that health checks reserve for the tag '{UNREADY}': shorten or \
+             remove other tags"
         )
         .into()
     })

@@ -60,7 +60,8 @@ impl DialBacks {
         if is_third_party && to.port() != cx.config.facts.port {
             let port = cx.config.facts.port;
             cx.refuse(format_args!(
-                "to connect to {to} for {from}: hosts other than the requester are only contacted on port {port}"
+                "to connect to {to} for {from}: hosts other than the requester are only contacted on port \
+                 {port}"
             ));
             return;
         }

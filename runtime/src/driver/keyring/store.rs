@@ -208,8 +208,8 @@ impl KeyStore {
         (primary != configured).then(|| {
             format!(
                 "This agent used the key {primary} from its stored keyring instead of the configured key \
-                 {configured}, which is normal after a rotation. Keep {files} unless 'fyrd keys list' on a member \
-                 shows that the cluster uses {configured}; in that case, delete them."
+                 {configured}, which is normal after a rotation. Keep {files} unless 'fyrd keys list' on a \
+                 member shows that the cluster uses {configured}; in that case, delete them."
             )
         })
     }

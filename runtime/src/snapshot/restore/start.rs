@@ -80,7 +80,8 @@ fn open_directory(
     if matches!(&store, Ok(Some(store)) if store.has_outdated_runs()) {
         let path = path.display();
         loaded.warnings.push(format!(
-            "dropping the queued handler runs in the snapshot {path}: an older version has used it in the meantime"
+            "dropping the queued handler runs in the snapshot {path}: an older version has used it in the \
+             meantime"
         ));
     }
     let skips_rejoin = loaded.left && config.forget_left_members;
@@ -141,8 +142,8 @@ fn take_ownership(
     if loaded.is_foreign {
         let path = path.display();
         loaded.warnings.push(format!(
-            "the snapshot {path} was written by node '{}', but this node is '{}', so the disk may have been cloned: \
-             keeping its clocks, but discarding its members ({}); use -join to join a cluster",
+            "the snapshot {path} was written by node '{}', but this node is '{}', so the disk may have \
+             been cloned: keeping its clocks, but discarding its members ({}); use -join to join a cluster",
             previous.node,
             node,
             loaded.memory.members.len()

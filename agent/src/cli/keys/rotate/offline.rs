@@ -51,8 +51,8 @@ pub async fn warn_if_offline_hosts_await_key(terminal: &mut Terminal<'_>, client
         .collect();
     if !names.is_empty() {
         terminal.help(&format!(
-            "Warning: the new key cancels the pending grants of {}. To return, each will need a token from 'fyrd \
-             keys token NAME'.\n",
+            "Warning: the new key cancels the pending grants of {}. To return, each will need a token \
+             from 'fyrd keys token NAME'.\n",
             join_names(&names, " and ")
         ));
     }
@@ -72,8 +72,8 @@ fn warn_of_former_members<'h>(terminal: &mut Terminal<'_>, hosts: impl Iterator<
     }
 
     terminal.help(&format!(
-        "Hosts that have left or are no longer members do not return by themselves. After the rotation, this prints \
-         their tokens:\n    fyrd keys token {}\n",
+        "Hosts that have left or are no longer members do not return by themselves. After the rotation, \
+         this prints their tokens:\n    fyrd keys token {}\n",
         names.join(" ")
     ));
     if former.len() > names.len() {

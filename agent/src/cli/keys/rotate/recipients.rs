@@ -135,7 +135,8 @@ impl RecipientPlan {
 
         terminal.line(format!(
             "==> {} will get the new key now. Offline hosts will need their recovery token to rejoin, and \
-             the host keys of those named by -without, and of those that are too new, will be revoked. Continue? (yes/no)",
+             the host keys of those named by -without, and of those that are too new, will be revoked. \
+             Continue? (yes/no)",
             counted(plan.live_recipients.len() + 1, "host")
         ));
         if !read_confirmation(std::io::stdin().lock()) {
@@ -266,7 +267,8 @@ impl RecipientPlan {
         }
         Err(format!(
             "only {} would get the new key, and {} not named by -without would be locked out: {}. Follow \
-             the advice above for each host that is yours, or change the key manually with 'fyrd keys install -here'",
+             the advice above for each host that is yours, or change the key manually with 'fyrd keys \
+             install -here'",
             counted(self.live_recipients.len(), "other host"),
             counted(lost.len(), "live member"),
             join_names(&lost, " and ")

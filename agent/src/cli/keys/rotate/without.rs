@@ -130,9 +130,9 @@ pub async fn rotate(
     }
     if !joined_meanwhile.is_empty() || plan.excluded.len() > options.selection.without.len() {
         terminal.help(
-            "To bring another host back, stop its agent, replace its configured key or its keyring file with the key \
-             that 'fyrd keys export' shows here, and start it again. If its host key is revoked, also \
-             run 'fyrd keys trust FINGERPRINT' here.\n",
+            "To bring another host back, stop its agent, replace its configured key or its keyring file \
+             with the key that 'fyrd keys export' shows here, and start it again. If its host key is \
+             revoked, also run 'fyrd keys trust FINGERPRINT' here.\n",
         );
     }
 
@@ -196,8 +196,9 @@ impl RotationRunner<'_, '_> {
         let response = send_and_print_progress(self.terminal, self.client, request, None, title).await;
         let response = response.map_err(|error| match error {
             ClientError::Closed | ClientError::Write(_) => Failure::error(format!(
-                "\n{ERROR_PREFIX}: the agent has stopped ({error}), and the stolen host is not locked out yet.\nRun the \
-                 command again, after starting the agent or on another host that gets the key."
+                "\n{ERROR_PREFIX}: the agent has stopped ({error}), and the stolen host is not locked out \
+                 yet.\n\
+                 Run the command again, after starting the agent or on another host that gets the key."
             )),
             error => rpc::failed(ERROR_PREFIX)(error),
         })?;
@@ -484,7 +485,8 @@ mod tests {
             (
                 Some(stopped(StopCause::Timeout, false)),
                 "in doubt: c failed
-                 error: Error rotating keys: not every host has confirmed the step 'use'. The hosts have both *
+                 error: Error rotating keys: not every host has confirmed the step 'use'. The hosts \
+                 have both *
                  error: Fix the errors above, *",
             ),
             (
@@ -500,7 +502,8 @@ mod tests {
             ),
             (
                 Some(stopped(StopCause::Rival, false)),
-                "error: Error rotating keys: another rotation, led by b, is in progress; both may have stopped. *
+                "error: Error rotating keys: another rotation, led by b, is in progress; both may have \
+                 stopped. *
                  error: Run the command again, on one host only.",
             ),
             (
@@ -510,12 +513,15 @@ mod tests {
             ),
             (
                 None,
-                "error: Error rotating keys: the agent has stopped *, and the stolen host is not locked out yet.
+                "error: Error rotating keys: the agent has stopped *, and the stolen host is not \
+                 locked out yet.
                  error: Run the command again, *",
             ),
         ] {
             let outcome = leader(response).run_command(run_plan, "rotate -without=thief -trust=c");
-            outcome.transcript.assert_is(&format!("request: Exclude * admit=c\n{ending}"));
+            outcome
+                .transcript
+                .assert_is(&format!("request: Exclude * admit=c\n{ending}"));
         }
     }
 

@@ -215,9 +215,9 @@ impl Fault {
                 "Other members can reach the target, but this host cannot. Check the routes and firewalls between \
                  these two hosts, for UDP and TCP port {port}."
             ),
-            Fault::HostDown => format!(
-                "No answer at all. The host is down, or a firewall drops UDP and TCP to port {port}."
-            ),
+            Fault::HostDown => {
+                format!("No answer at all. The host is down, or a firewall drops UDP and TCP to port {port}.")
+            }
             Fault::NoRoute => format!(
                 "The network reports that the host is unreachable. It is down, a firewall such as firewalld rejects \
                  port {port}, or a route or VPN is missing on this host."
@@ -231,30 +231,42 @@ impl Fault {
                 "TCP port {port} is open, but does not answer like a gossip port. Check that it is not the RPC port \
                  or another program's port, and that the agent is not frozen."
             ),
-            Fault::OtherAgent => "An agent answers at this address, but not to this member's name. Another agent \
-                                  has probably taken over the address; 'fyrd info' on that host shows its name."
-                .to_owned(),
-            Fault::LocalConnectFailure => "This host could not open a connection. Check its outbound firewall rules and the \
-                             agent's limit on open files. With IPv6, a firewall that rejects the port has the same \
-                             effect."
-                .to_owned(),
-            Fault::LabelMismatch => "The target closes the connection without an answer. It probably has a different \
-                             -label, or is not the agent that you expect. Use the same label on all members."
-                .to_owned(),
-            Fault::Rejected => "The target rejects this host's messages. It probably lacks this host's primary key: \
-                                compare 'fyrd keys list -here' on both hosts. With replay_window, compare their \
-                                clocks too."
-                .to_owned(),
+            Fault::OtherAgent => {
+                "An agent answers at this address, but not to this member's name. Another agent has \
+                 probably taken over the address; 'fyrd info' on that host shows its name."
+                    .to_owned()
+            }
+            Fault::LocalConnectFailure => {
+                "This host could not open a connection. Check its outbound firewall rules and the \
+                 agent's limit on open files. With IPv6, a firewall that rejects the port has the same \
+                 effect."
+                    .to_owned()
+            }
+            Fault::LabelMismatch => {
+                "The target closes the connection without an answer. It probably has a different -label, \
+                 or is not the agent that you expect. Use the same label on all members."
+                    .to_owned()
+            }
+            Fault::Rejected => {
+                "The target rejects this host's messages. It probably lacks this host's primary key: \
+                 compare 'fyrd keys list -here' on both hosts. With replay_window, compare their clocks \
+                 too."
+                    .to_owned()
+            }
             Fault::Encryption(Mismatch::OtherKey) => format!(
                 "The target uses a key that this host does not have. Compare 'fyrd keys list -here' on both hosts. \
                  {OTHER_KEY_ADVICE}."
             ),
-            Fault::Encryption(Mismatch::PeerIsPlain) => "This host encrypts gossip, and the target does not. Give \
-                                                         it the cluster's key (-encrypt or keyring_file)."
-                .to_owned(),
-            Fault::Encryption(Mismatch::PeerIsSealed) => "The target encrypts gossip, and this host does not. Give \
-                                                          this host the cluster's key (-encrypt or keyring_file)."
-                .to_owned(),
+            Fault::Encryption(Mismatch::PeerIsPlain) => {
+                "This host encrypts gossip, and the target does not. Give it the cluster's key (-encrypt \
+                 or keyring_file)."
+                    .to_owned()
+            }
+            Fault::Encryption(Mismatch::PeerIsSealed) => {
+                "The target encrypts gossip, and this host does not. Give this host the cluster's key \
+                 (-encrypt or keyring_file)."
+                    .to_owned()
+            }
         }
     }
 }
@@ -274,8 +286,8 @@ fn family_advice(report: &PingReport, advertised: SocketAddr) -> Option<String> 
     let is_advertised_by_target = report.name.is_some() && report.route != Route::Inside;
     (is_advertised_by_target && own != target).then(|| {
         format!(
-            "The address families differ: this host advertises {own}, and the target {target}. If either agent has \
-             only one family, select that one on all members with -advertise."
+            "The address families differ: this host advertises {own}, and the target {target}. If either \
+             agent has only one family, select that one on all members with -advertise."
         )
     })
 }
