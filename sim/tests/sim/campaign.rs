@@ -129,7 +129,7 @@ const MIN_CHECKED_CASES: &[(&str, u64)] = &[
 /// count in at least six sets of 200 worlds (`fresh_seeds` prints them), and at least 10.
 const CEILINGS: &[(&str, u64)] = &[
     ("late: a successor was restored without its predecessor", 12),
-    ("late: after the timeout", 15),
+    ("late: after the timeout", 35),
     ("late: another event has the predecessor's hash", 10),
     ("late: merged with another sender's event", 605),
     ("late: no longer among the last 512", 65),

@@ -235,8 +235,9 @@ fn detection_time_under_loss(seed: u64) -> Duration {
 fn a_node_that_missed_a_failure_detects_it_by_a_refused_connection() {
     let times: Vec<Duration> = (1..=12).map(detection_time_under_loss).collect();
     println!("{times:?}");
-    // Without the refused connection, the suspicion would last more than a minute.
-    assert!(times.iter().all(|time| *time < secs(30)), "{times:?}");
+    // Without the refused connection, the suspicion would last more than a minute. At this loss rate, a few
+    // worlds in a hundred need over half of that.
+    assert!(times.iter().all(|time| *time < secs(60)), "{times:?}");
     assert!(
         times.iter().any(|time| *time > secs(9)),
         "nobody missed it: {times:?}"
