@@ -349,6 +349,28 @@ fn undoing_a_rotation_stops_if_a_host_must_keep_the_key() {
 }
 
 #[test]
+fn an_exclusive_rotation_does_not_wait_for_a_member_that_just_left() {
+    let mut cluster = Cluster::new();
+    cluster.a.receive_dead("b", "b");
+    let plan = Plan::Exclusive {
+        key: key(NEW),
+        hosts: ["c".to_owned()].into(),
+    };
+    cluster.start(plan, 10);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
+}
+
+#[test]
+fn a_selected_hosts_leave_does_not_extend_the_timeout_of_an_exclusive_rotation() {
+    let mut cluster = Cluster::new();
+    cluster.a.receive_dead("b", "b");
+    cluster.b.is_unreachable = true;
+    cluster.start(exclusive_plan(NEW), 5);
+    cluster.run(6000);
+    assert_eq!(cluster.expect_stopped().cause, Cause::Timeout);
+}
+
+#[test]
 fn undoing_a_rotation_does_not_wait_for_a_member_that_just_left() {
     let mut cluster = Cluster::new();
     cluster.a.receive_dead("b", "b");

@@ -451,3 +451,12 @@ fn another_join_pings_a_previewed_target_again() {
     begin_join(&mut node, 2, &[2], JoinMode::Open);
     assert_eq!(next_steps(&mut node), "ping 10.0.0.2");
 }
+
+#[test]
+fn a_join_fails_if_its_target_dies_after_the_preview() {
+    let mut node = node_after_preview(ACCEPTS_RANGES);
+    set_mode(&mut node, JoinMode::Open);
+    let request = node.take_dial("ranges");
+    node.fail(&request, Cause::Unanswered);
+    assert_eq!(next_steps(&mut node), "0 joined: Unanswered");
+}
