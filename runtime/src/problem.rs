@@ -11,7 +11,7 @@ use fyrd_keys::file::KeyringFileError;
 pub struct Problem {
     text: String,
     causes: Vec<String>,
-    advice: Option<&'static str>,
+    advice: Option<String>,
 }
 
 /// An error that can become a [`Problem`].
@@ -45,16 +45,16 @@ impl Problem {
     }
 
     /// Adds advice for the user.
-    pub fn with_advice(self, advice: &'static str) -> Problem {
+    pub fn with_advice(self, advice: impl Into<String>) -> Problem {
         Problem {
-            advice: Some(advice),
+            advice: Some(advice.into()),
             ..self
         }
     }
 
     /// The advice for the user, if there is any.
-    pub fn advice(&self) -> Option<&'static str> {
-        self.advice
+    pub fn advice(&self) -> Option<&str> {
+        self.advice.as_deref()
     }
 }
 
@@ -71,7 +71,7 @@ impl<E: Advice> From<E> for Problem {
         Problem {
             text: error.to_string(),
             causes: Vec::new(),
-            advice: error.advice(),
+            advice: error.advice().map(str::to_owned),
         }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use fyrd_core::envelope::Mismatch;
 use fyrd_core::node::{Input, Node};
 use fyrd_core::serf::dial::{OTHER_KEY_ADVICE, join_errors, list_errors};
+use fyrd_core::serf::keyring::MissedPrimaryKeyChange;
 use fyrd_core::serf::{Answer, Command, JoinTarget, LookedUp};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -20,7 +21,7 @@ use crate::blocking;
 use crate::driver::{Handle, LinkScope, Stopped};
 use crate::go;
 use crate::panics::{isolate, supervise};
-use crate::problem::{Advice, Problem};
+use crate::problem::Problem;
 
 /// The timeout for resolving a name. The system's resolver asks its second server after 5 s and its third after 10 s.
 /// For a short name, it asks all of them again with each search domain.
@@ -51,13 +52,25 @@ pub enum JoinError {
     #[error("{}", list_errors(.0))]
     Unreachable(Vec<String>),
     /// Like [`JoinError::Unreachable`], but one of the addresses uses a different key.
-    #[error("{}", list_errors(.0))]
-    OtherKey(Vec<String>),
+    #[error("{}", list_errors(.errors))]
+    OtherKey {
+        /// An error for each address.
+        errors: Vec<String>,
+        /// Set if this node has that key, but not as its primary key.
+        missed: Option<MissedPrimaryKeyChange>,
+    },
 }
 
-impl Advice for JoinError {
-    fn advice(&self) -> Option<&'static str> {
-        matches!(self, JoinError::OtherKey(_)).then_some(OTHER_KEY_ADVICE)
+impl From<JoinError> for Problem {
+    fn from(error: JoinError) -> Problem {
+        let problem = Problem::from(error.to_string());
+        let JoinError::OtherKey { missed, .. } = error else {
+            return problem;
+        };
+        match missed {
+            Some(missed) => problem.with_advice(missed.to_string()),
+            None => problem.with_advice(OTHER_KEY_ADVICE),
+        }
     }
 }
 
@@ -180,7 +193,10 @@ impl SeedJoiner {
             _ if contacted > 0 => Ok(Joined { contacted, failed }),
             Some(refusal) => Err(refusal),
             None if failed.is_empty() => Ok(Joined::default()),
-            None if self.has_met_other_key(&failures).await => Err(JoinError::OtherKey(failed)),
+            None if self.has_met_other_key(&failures).await => Err(JoinError::OtherKey {
+                errors: failed,
+                missed: self.missed_key_change(&failures).await,
+            }),
             None => Err(JoinError::Unreachable(failed)),
         }
     }
@@ -192,6 +208,12 @@ impl SeedJoiner {
         };
         refusal.mismatch == Mismatch::OtherKey
             && failures.iter().any(|(addr, _)| addr.to_string() == *refusal.name)
+    }
+
+    /// The evidence that this node has missed a key change, if it comes from one of these addresses.
+    async fn missed_key_change(&self, failures: &[(SocketAddr, String)]) -> Option<MissedPrimaryKeyChange> {
+        let missed = self.driver.read(Node::missed_primary_key_change).await.ok()?;
+        missed.filter(|missed| failures.iter().any(|(addr, _)| *addr == missed.member))
     }
 
     /// Serves the node's requests to resolve seeds. Once some names are resolved, it replies without waiting for slow

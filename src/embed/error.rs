@@ -98,7 +98,7 @@ impl From<JoinError> for Error {
         match error {
             JoinError::Stopped => Error::Stopped,
             JoinError::Refused(reason) => Error::Refused(reason),
-            JoinError::Unreachable(errors) | JoinError::OtherKey(errors) => Error::Unreachable(errors),
+            JoinError::Unreachable(errors) | JoinError::OtherKey { errors, .. } => Error::Unreachable(errors),
         }
     }
 }

@@ -58,7 +58,8 @@ mod tests {
             (53, ErrorKind::AddrInUse, false),
         ] {
             let error = ListenError::new("udp", ([127, 0, 0, 1], port).into(), kind.into());
-            let advice = error.explain("in use").advice().unwrap_or_default();
+            let problem = error.explain("in use");
+            let advice = problem.advice().unwrap_or_default();
             assert_eq!(advice.contains("CAP_NET_BIND_SERVICE"), expected, "{port} {kind}");
         }
     }

@@ -151,3 +151,34 @@ fn a_host_that_has_the_new_key_is_told_only_to_use_it_after_all_other_reasons() 
     host.cli(&["keys", "use", &fingerprint(NEW)]).success();
     wait_all_alive(&Vec::from_iter(&agents));
 }
+
+#[test]
+fn a_failed_join_advises_keys_use_only_if_this_host_has_the_targets_key() {
+    let unknown_key = Kind::Fyrd.run(&["keygen"]).success();
+    let [ahead, stranger, host] = [("ahead", NEW), ("stranger", unknown_key.trim()), ("host", OLD)]
+        .map(|(name, key)| AgentBuilder::new(Kind::Fyrd, name).key(Some(key)).start());
+    host.cli(&["keys", "install", NEW]).success();
+
+    for (target, has_key) in [(&ahead, true), (&stranger, false)] {
+        let output = host.cli(&["join", &target.address()]);
+        assert_eq!(output.code, Some(1));
+        assert_eq!(output.stderr.contains(&advice()), has_key, "{output:?}");
+        assert_eq!(output.stderr.contains("keys export"), !has_key, "{output:?}");
+    }
+
+    host.cli(&["keys", "use", &fingerprint(NEW)]).success();
+    host.cli(&["join", &ahead.address()]).success();
+}
+
+#[test]
+fn a_failed_start_does_not_advise_keys_use_which_needs_a_running_agent() {
+    let ahead = AgentBuilder::new(Kind::Fyrd, "ahead").key(Some(NEW)).start();
+    let exit = AgentBuilder::new(Kind::Fyrd, "host")
+        .with_file("ring", &format!(r#"["{OLD}", "{NEW}"]"#))
+        .arg("-keyring-file=ring")
+        .join(&ahead)
+        .try_start()
+        .expect_err("a failed start");
+    assert!(exit.output.contains("keys export"), "{exit:?}");
+    assert!(!exit.output.contains("keys use"), "{exit:?}");
+}

@@ -341,7 +341,7 @@ impl<B: Backend> Session<B> {
     /// Joins a cluster. The answer has a body even with an error, because clients read it.
     async fn join(&self, reply: &Reply, request: JoinRequest) -> Result<(), Problem> {
         let result = self.backend.join(request.existing, request.replay).await;
-        let advice = result.as_ref().err().and_then(Problem::advice);
+        let advice = result.as_ref().err().and_then(Problem::advice).map(str::to_owned);
         let (error, joined) = split_error(result);
 
         let mut response = JoinResponse {
@@ -349,7 +349,7 @@ impl<B: Backend> Session<B> {
             ..JoinResponse::default()
         };
         if request.detail {
-            response.advice = advice.unwrap_or_default().to_owned();
+            response.advice = advice.unwrap_or_default();
             response.failed = joined.failed;
         }
         reply.send(&error, Some(&response)).await

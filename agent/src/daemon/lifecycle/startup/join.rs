@@ -73,7 +73,8 @@ async fn join_advice(driver: &Handle, error: &JoinError, has_members_to_rejoin: 
         lines.extend(driver.key_store().join_hint());
     }
 
-    if !lines.is_empty() || matches!(error, JoinError::OtherKey(_)) {
+    // Even a host that has the key gets this advice, because `keys use` needs a running agent.
+    if !lines.is_empty() || matches!(error, JoinError::OtherKey { .. }) {
         lines.push(format!("{OTHER_KEY_ADVICE}."));
     } else if has_members_to_rejoin {
         lines.push(RETRY_JOIN_ADVICE.to_owned());
