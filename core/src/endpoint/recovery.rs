@@ -79,6 +79,17 @@ impl Endpoint {
         }
     }
 
+    /// Handles a member's reply that none of this node's keys decrypts, and fetches a token. If that member has used
+    /// one of the secondary keys before, it has rotated again, so switching to that key no longer helps.
+    pub(super) fn handle_unknown_key(&mut self, member: SocketAddr) {
+        self.fetch_token(member);
+
+        let missed = self.node.missed_primary_key_change();
+        if missed.is_some_and(|missed| missed.member == member) {
+            self.node.set_missed_primary_key_change(None);
+        }
+    }
+
     /// Requests a recovery token from the member at this address, which seems to use another key.
     /// Rate-limited.
     pub(super) fn fetch_token(&mut self, from: SocketAddr) {

@@ -131,7 +131,7 @@ impl Endpoint {
         let decrypted =
             reply.map(|reply| reply.map(|reply| self.envelope.decrypt_stream_with_key(to, reply)));
         if let Ok(Some(Err(Sealed::Mismatch(Mismatch::OtherKey)))) = decrypted {
-            self.fetch_token(to);
+            self.handle_unknown_key(to);
         }
         let mut opened = decrypted.and_then(|reply| Ok(reply.transpose()?));
         let message = match &mut opened {

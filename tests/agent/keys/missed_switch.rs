@@ -182,3 +182,23 @@ fn a_failed_start_does_not_advise_keys_use_which_needs_a_running_agent() {
     assert!(exit.output.contains("keys export"), "{exit:?}");
     assert!(!exit.output.contains("keys use"), "{exit:?}");
 }
+
+#[test]
+fn the_advice_to_use_a_key_ends_only_when_the_same_member_has_another_key() {
+    let unknown_key = Kind::Fyrd.run(&["keygen"]).success();
+    let [ahead, stranger, host] = [("ahead", NEW), ("stranger", unknown_key.trim()), ("host", OLD)]
+        .map(|(name, key)| AgentBuilder::new(Kind::Fyrd, name).key(Some(key)).start());
+    host.cli(&["keys", "install", NEW]).success();
+
+    for target in [&ahead, &stranger] {
+        assert_eq!(host.cli(&["join", &target.address()]).code, Some(1));
+    }
+    let warning = host.cli(&["members"]).stderr;
+    assert!(warning.contains(&advice()), "{warning}");
+
+    ahead.cli(&["keys", "install", unknown_key.trim()]).success();
+    ahead.cli(&["keys", "use", unknown_key.trim()]).success();
+    let error = host.cli(&["join", &ahead.address()]).stderr;
+    assert!(error.contains("keys export"), "{error}");
+    assert!(!host.cli(&["members"]).stderr.contains(&advice()));
+}
