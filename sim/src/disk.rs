@@ -320,7 +320,7 @@ mod tests {
     fn pair() -> (World, HostId, HostId) {
         let mut world = World::new(WorldConfig::new(3));
         let [one, other] = ["n0", "n1"].map(|name| world.add_with(name, |config| config.records = true));
-        world.join(other, one);
+        world.join_without_replay(other, one);
         assert!(world.run_until(ms(5000), |world| world.all_alive(&[one, other])));
         world.run_for(ms(2000));
         (world, one, other)
@@ -376,7 +376,7 @@ mod tests {
         // A push/pull reply with unstored clocks also waits for the flush, and is then sent.
         world.set_disk(one, Disk::Slow(ms(100)));
         world.command(one, event("third"));
-        let join = world.join(other, one);
+        let join = world.join_without_replay(other, one);
         world.run_for(ms(80));
         assert!(!world.host(other).answers.contains_key(&join));
         assert!(world.run_until(ms(200), |world| world.host(other).answers.contains_key(&join)));

@@ -169,16 +169,21 @@ impl World {
         self.hosts[id.0].decline_query(&mut self.net, query, reason, is_final);
     }
 
-    /// Makes one host join another by a user's command.
+    /// Makes one host join another and replay its earlier events, like `fyrd join -replay`. The agent's default is
+    /// [`World::join_without_replay`].
     pub fn join(&mut self, id: HostId, to: HostId) -> CommandId {
+        self.start_join(id, to, false)
+    }
+
+    /// Makes one host join another, like `fyrd join`. A host that is new to the cluster skips its earlier events.
+    pub fn join_without_replay(&mut self, id: HostId, to: HostId) -> CommandId {
+        self.start_join(id, to, true)
+    }
+
+    fn start_join(&mut self, id: HostId, to: HostId, ignore_old: bool) -> CommandId {
         let addr = self.host(to).addr();
-        self.command(
-            id,
-            Command::Join {
-                targets: vec![JoinTarget { name: None, addr }],
-                ignore_old: false,
-            },
-        )
+        let targets = vec![JoinTarget { name: None, addr }];
+        self.command(id, Command::Join { targets, ignore_old })
     }
 
     /// Gives a node its seeds, as an agent does after its start. A seed is the name of a host, or a name from
@@ -440,7 +445,7 @@ impl World {
     pub fn cluster(&mut self, count: usize) -> Vec<HostId> {
         let hosts = self.add_many(count);
         for &host in &hosts[1..] {
-            self.join(host, hosts[0]);
+            self.join_without_replay(host, hosts[0]);
         }
         let joined = self.run_until(Duration::from_secs(120), |world| world.all_alive(&hosts));
         assert!(joined, "the cluster did not come together");

@@ -261,7 +261,7 @@ mod tests {
         let from = world.add("n0");
         let to = world.add("n1");
         world.block_io(from);
-        let join = world.join(from, to);
+        let join = world.join_without_replay(from, to);
         let answered = |world: &World| world.host(from).answers.contains_key(&join);
         assert!(world.run_until(ms(11_000), answered));
 
@@ -280,13 +280,13 @@ mod tests {
         world.block_io(to);
         flood(&mut world, to, 1000);
 
-        let join = world.join(early, to);
+        let join = world.join_without_replay(early, to);
         let answered = |world: &World| world.host(early).answers.contains_key(&join);
         assert!(!world.run_until(ms(2000), answered));
         world.unblock_io(to);
         assert!(world.run_until(ms(50), answered), "it waited with the datagrams");
 
-        let join = world.join(late, to);
+        let join = world.join_without_replay(late, to);
         let answered = |world: &World| world.host(late).answers.contains_key(&join);
         assert!(
             world.run_until(ms(50), answered),

@@ -58,14 +58,14 @@ fn a_host_that_crashes_and_comes_back_elsewhere_is_alive_within_seconds() {
             world.move_away(hosts[2]);
             if old != OldAddress::Drops {
                 let another = world.add_with("another", |config| config.addr = address.ip().into());
-                world.join(another, hosts[0]);
+                world.join_without_replay(another, hosts[0]);
                 if old == OldAddress::Refuses {
                     world.crash(another);
                 }
             }
 
             world.start(hosts[2]);
-            world.join(hosts[2], hosts[5]);
+            world.join_without_replay(hosts[2], hosts[5]);
             let back = |world: &World| all_list_current_address(world, &hosts, hosts[2]);
             runs += 1;
             // Gossip occasionally misses a member, which then learns of the move through a probe.
@@ -98,7 +98,7 @@ fn a_rolling_restart_in_which_every_address_changes_keeps_one_cluster() {
             world.crash(host);
             world.move_away(host);
             world.start(host);
-            world.join(host, hosts[(place + 1) % hosts.len()]);
+            world.join_without_replay(host, hosts[(place + 1) % hosts.len()]);
             world.run_for(secs(4));
         }
 
@@ -120,7 +120,7 @@ fn one_of_two_nodes_with_one_name_keeps_it_and_all_agree_which() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 6);
         let twin = world.add("n2");
-        world.join(twin, hosts[0]);
+        world.join_without_replay(twin, hosts[0]);
         let over = |world: &World| world.host(twin).lost_name.is_some();
         assert!(world.run_until(secs(60), over), "seed {seed}");
 
@@ -143,13 +143,13 @@ fn a_tied_name_conflict_stops_exactly_one_node() {
         let sides = [["a", "b", "same"], ["c", "d", "same"]].map(|names| names.map(|name| world.add(name)));
         world.net.links.partition(&sides[0], &sides[1]);
         for side in &sides {
-            world.join(side[1], side[0]);
-            world.join(side[2], side[0]);
+            world.join_without_replay(side[1], side[0]);
+            world.join_without_replay(side[2], side[0]);
         }
         world.run_for(secs(20));
 
         world.net.links.heal();
-        world.join(sides[1][0], sides[0][0]);
+        world.join_without_replay(sides[1][0], sides[0][0]);
         let ended = |world: &World| {
             let twins = [sides[0][2], sides[1][2]];
             twins.map(|twin| world.host(twin).lost_name.is_some())

@@ -284,7 +284,7 @@ fn the_checkers_detect_a_snapshot_lost_in_a_restart() {
             .map(|number| world.add_with(&format!("n{number}"), |config| config.records = true))
             .collect();
         for &host in &hosts[1..] {
-            world.join(host, hosts[0]);
+            world.join_without_replay(host, hosts[0]);
         }
         let mut watch = Watch::with(vec![
             Box::new(NeverBack::default()),
@@ -299,6 +299,7 @@ fn the_checkers_detect_a_snapshot_lost_in_a_restart() {
         }
         world.start(hosts[2]);
         watch.look(&mut world);
+        // Without its snapshot the host is new, so only a replay repeats the event.
         world.join(hosts[2], hosts[0]);
         watch.run_for(&mut world, secs(30));
         watch
@@ -329,7 +330,7 @@ fn findings_with_snapshots(
             .map(|number| world.add_with(&format!("n{number}"), |config| config.records = true))
             .collect();
         for &host in &hosts[1..] {
-            world.join(host, hosts[0]);
+            world.join_without_replay(host, hosts[0]);
         }
         let mut watch = Watch::with(vec![checker()]);
         watch.run_for(&mut world, secs(10));
@@ -351,7 +352,7 @@ fn restart(world: &mut World, hosts: &[HostId], watch: &mut Watch) {
     world.set_disk(hosts[2], Disk::Swift);
     world.start(hosts[2]);
     watch.look(world);
-    world.join(hosts[2], hosts[0]);
+    world.join_without_replay(hosts[2], hosts[0]);
     watch.run_for(world, secs(30));
 }
 

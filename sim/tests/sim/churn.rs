@@ -66,7 +66,7 @@ fn an_event_does_not_wait_while_its_sender_learns_of_new_members() {
     let mut world = World::new(WorldConfig::new(1));
     let hosts = world.acquainted(20);
     let sender = world.add("sender");
-    world.join(sender, hosts[0]);
+    world.join_without_replay(sender, hosts[0]);
     assert!(
         world.run_until(Duration::from_secs(1), |world| world.node(sender).members().len()
             == 21)

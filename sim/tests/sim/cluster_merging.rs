@@ -31,7 +31,7 @@ fn partitioned_from_start(seed: u64, retry: bool, duration: Duration) -> (World,
                 retry: Some(retry),
             }
         } else {
-            world.join(host, host);
+            world.join_without_replay(host, host);
             Seeds {
                 joined: names,
                 retry: None,
@@ -178,7 +178,7 @@ fn a_foreign_cluster_at_a_former_members_address_is_not_joined() {
             }),
             world.add("theirs2"),
         ];
-        world.join(theirs[1], theirs[0]);
+        world.join_without_replay(theirs[1], theirs[0]);
         world.run_for(secs(300));
 
         // Prune the failed member, so that the address is dialled only as a seed.
@@ -264,7 +264,7 @@ fn clusters_of_one_key_and_two_labels_never_merge() {
                 let add = |i| world.add_labelled(&format!("{name}{i}"), label, |_| {});
                 let hosts: Vec<HostId> = (0..3).map(add).collect();
                 for &host in &hosts[1..] {
-                    world.join(host, hosts[0]);
+                    world.join_without_replay(host, hosts[0]);
                 }
                 clusters.push(hosts);
             }
@@ -273,7 +273,7 @@ fn clusters_of_one_key_and_two_labels_never_merge() {
             for (own, others) in [(0, 1), (1, 0)] {
                 let others = clusters[others].clone();
                 for &host in &clusters[own] {
-                    world.join(host, others[0]);
+                    world.join_without_replay(host, others[0]);
                     world.discover(host, &others);
                     let seed = world.host(others[1]).name().to_owned();
                     let joined = vec![seed];
@@ -288,7 +288,7 @@ fn clusters_of_one_key_and_two_labels_never_merge() {
             world.crash(dead);
             world.move_away(dead);
             let new_owner = world.add_labelled("heir", theirs, |config| config.addr = address.ip().into());
-            world.join(new_owner, clusters[1][0]);
+            world.join_without_replay(new_owner, clusters[1][0]);
             clusters[1].push(new_owner);
             world.run_for(secs(200));
 

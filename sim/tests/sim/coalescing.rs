@@ -80,7 +80,7 @@ fn cluster(seed: u64, profile: &str, count: usize, serf_members: usize) -> (Worl
     let hosts: Vec<HostId> = (0..count).map(add).collect();
 
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
         world.run_for(secs(1));
     }
     assert!(world.run_until(secs(120), |world| world.all_alive(&hosts)));
@@ -280,7 +280,7 @@ fn events_of_a_lone_host_are_gossiped_when_it_meets_its_cluster() {
             }
         }
 
-        world.join(lone, hosts[0]);
+        world.join_without_replay(lone, hosts[0]);
         world.run_for(secs(10));
         assert_all_handle(&world, &hosts, 1..=3, &format!("seed {seed}"));
     }

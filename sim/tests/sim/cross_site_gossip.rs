@@ -223,7 +223,7 @@ fn sites_of(seed: u64, sizes: &[usize]) -> (World, Vec<HostId>, Vec<usize>) {
         let host = world.add_with(&format!("n{number}"), |config| {
             config.tags.insert("dc".to_owned(), format!("site-{site}"));
         });
-        world.join(host, HostId(0));
+        world.join_without_replay(host, HostId(0));
         host
     };
     let hosts: Vec<HostId> = host_sites.iter().enumerate().map(add).collect();
@@ -450,11 +450,11 @@ fn guests_with_site_tags_exchange_all_events_and_survive_a_pause() {
     for seed in 1..=3 {
         let (mut world, mut hosts) = three_sites(seed, 18, 0.0, true);
         world.make_gateway(hosts[0], 10);
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         for number in 1..=3 {
             let outer = ([192, 0, 2, number], 40_000).into();
             let guest = world.add_guest(&format!("guest{number}"), hosts[0], outer);
-            world.join(guest, hosts[0]);
+            world.join_without_replay(guest, hosts[0]);
             hosts.push(guest);
         }
         assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));

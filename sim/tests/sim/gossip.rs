@@ -295,7 +295,7 @@ fn eager_nodes_speed_up_a_mixed_cluster_and_lose_no_event() {
             })
             .collect();
         for &host in &hosts[1..] {
-            world.join(host, hosts[0]);
+            world.join_without_replay(host, hosts[0]);
         }
         assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
         world.run_for(secs(5));

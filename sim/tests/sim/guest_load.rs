@@ -12,7 +12,7 @@ const GATEWAY: HostId = HostId(0);
 fn add_guest(world: &mut World, number: u8) -> HostId {
     let outer = SocketAddr::from(([192, 0, 2, number], 40_000));
     let guest = world.add_guest(&format!("guest{number}"), GATEWAY, outer);
-    world.join(guest, GATEWAY);
+    world.join_without_replay(guest, GATEWAY);
     guest
 }
 
@@ -22,7 +22,7 @@ fn cluster(seed: u64, servers: usize, guests: u8) -> (World, Vec<HostId>) {
     let mut all = world.add_many(servers);
     world.make_gateway(GATEWAY, 200);
     for &server in &all[1..] {
-        world.join(server, GATEWAY);
+        world.join_without_replay(server, GATEWAY);
     }
     for number in 0..guests {
         all.push(add_guest(&mut world, number));
@@ -134,7 +134,7 @@ fn recovery_time(seed: u64, servers: usize, outage: Outage, length: Duration) ->
             }
             world.start(GATEWAY);
             if servers > 1 {
-                world.join(GATEWAY, all[1]);
+                world.join_without_replay(GATEWAY, all[1]);
             }
         }
         Outage::Partition => {}

@@ -23,9 +23,9 @@ fn cluster_with_guest(seed: u64) -> (World, Vec<HostId>, HostId) {
     let mut world = World::new(WorldConfig::new(seed));
     let hosts = world.cluster(4);
     world.make_gateway(hosts[0], 4);
-    world.join(hosts[0], hosts[1]);
+    world.join_without_replay(hosts[0], hosts[1]);
     let laptop = world.add_guest("laptop", hosts[0], nat_address(1));
-    world.join(laptop, hosts[0]);
+    world.join_without_replay(laptop, hosts[0]);
     let all = [&hosts[..], &[laptop]].concat();
     let joined = world.run_until(secs(20), |world| world.all_alive(&all));
     assert!(joined, "seed {seed}: the laptop is no member");
@@ -43,11 +43,11 @@ fn cluster_with_two_gateways(seed: u64) -> (World, Vec<HostId>, HostId) {
     let hosts = world.cluster(8);
     for &gateway in &hosts[..2] {
         world.make_gateway(gateway, 4);
-        world.join(gateway, hosts[2]);
+        world.join_without_replay(gateway, hosts[2]);
     }
 
     let laptop = world.add_guest("laptop", hosts[0], nat_address(1));
-    world.join(laptop, hosts[0]);
+    world.join_without_replay(laptop, hosts[0]);
     let all = [&hosts[..], &[laptop]].concat();
     let joined = world.run_until(secs(20), |world| world.all_alive(&all));
     assert!(joined, "seed {seed}: the laptop is no member");
@@ -70,7 +70,7 @@ fn all_list_at_gateway(world: &World, hosts: &[HostId], guest: HostId, gateway: 
 /// Adds a guest, and waits until the hosts list it as alive.
 fn try_join_guest(world: &mut World, hosts: &[HostId], name: &str, place: u8) -> (HostId, bool) {
     let guest = world.add_guest(name, hosts[0], nat_address(place));
-    world.join(guest, hosts[0]);
+    world.join_without_replay(guest, hosts[0]);
     let joined = world.run_until(secs(30), |world| world.all_see(hosts, guest, MemberStatus::Alive));
     (guest, joined)
 }
@@ -183,7 +183,7 @@ fn a_gateway_that_restarts_finds_its_guests_again() {
             world.crash(hosts[0]);
             world.run_for(secs(1));
             world.start(hosts[0]);
-            world.join(hosts[0], hosts[1]);
+            world.join_without_replay(hosts[0], hosts[1]);
             world.run_for(secs(60));
             let others = &hosts[1..];
             assert!(world.all_see(others, laptop, MemberStatus::Alive), "seed {seed}");
@@ -222,7 +222,7 @@ fn neither_a_replay_nor_a_duplicate_name_takes_over_a_guests_port() {
         world.crash(second);
         world.host_mut(second).config.name = "laptop".to_owned();
         world.start(second);
-        world.join(second, hosts[1]);
+        world.join_without_replay(second, hosts[1]);
         world.run_for(secs(60));
         assert_eq!(failure_count(&world, &hosts, laptop), 0, "seed {seed}");
         assert_eq!(world.node(second).known(), 1, "seed {seed}: it has joined nobody");
@@ -235,7 +235,7 @@ fn the_gateway_port_of_a_guest_that_has_left_is_reused_for_another_guest() {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.cluster(3);
         world.make_gateway(hosts[0], 1);
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         let (first, joined) = try_join_guest(&mut world, &hosts, "first", 1);
         assert!(joined, "seed {seed}");
 
@@ -245,7 +245,7 @@ fn the_gateway_port_of_a_guest_that_has_left_is_reused_for_another_guest() {
         assert_eq!(world.ask(first, Command::Leave), Answer::Done, "seed {seed}");
         world.crash(first);
         world.run_for(secs(200));
-        world.join(second, hosts[0]);
+        world.join_without_replay(second, hosts[0]);
         let joined = world.run_until(secs(30), |world| {
             world.all_see(&hosts, second, MemberStatus::Alive)
         });
@@ -289,7 +289,7 @@ fn streams_reach_a_guest() {
         };
         let join = Command::Join {
             targets: vec![target],
-            ignore_old: false,
+            ignore_old: true,
         };
         assert!(
             matches!(world.ask(new, join), Answer::Joined { .. }),
@@ -312,7 +312,7 @@ fn all_invariants_hold_in_a_cluster_with_guests() {
         let mut hosts = world.cluster(10);
         for gateway in [0, 1] {
             world.make_gateway(hosts[gateway], 5);
-            world.join(hosts[gateway], hosts[2]);
+            world.join_without_replay(hosts[gateway], hosts[2]);
         }
         for number in 0..5 {
             let guest = world.add_guest(
@@ -320,7 +320,7 @@ fn all_invariants_hold_in_a_cluster_with_guests() {
                 hosts[number % 2],
                 nat_address(number as u8),
             );
-            world.join(guest, hosts[2]);
+            world.join_without_replay(guest, hosts[2]);
             hosts.push(guest);
         }
         assert!(
@@ -345,7 +345,7 @@ fn all_invariants_hold_in_a_cluster_with_guests() {
         world.crash(guest);
         watch.run_for(&mut world, secs(60));
         world.start(guest);
-        world.join(guest, hosts[3]);
+        world.join_without_replay(guest, hosts[3]);
         watch.run_for(&mut world, secs(120));
 
         assert!(!watch.is_waiting(), "seed {seed}");
@@ -388,7 +388,7 @@ fn a_guest_goes_to_a_second_gateway_when_its_own_one_dies() {
             events += await_failover(&mut world, &others, laptop, next);
             world.run_for(secs(30));
             world.start(dying);
-            world.join(dying, others[3]);
+            world.join_without_replay(dying, others[3]);
             world.run_for(secs(40));
             assert!(
                 all_list_at_gateway(&world, &hosts, laptop, next),
@@ -466,11 +466,11 @@ fn a_guest_without_a_port_takes_over_another_guests_spare() {
     for seed in SEEDS {
         let (mut world, hosts, laptop) = cluster_with_two_gateways(seed);
         world.make_gateway(hosts[1], 1);
-        world.join(hosts[1], hosts[2]);
+        world.join_without_replay(hosts[1], hosts[2]);
         world.run_for(secs(30));
         assert_eq!(world.node(hosts[1]).guest_ports().count(), 1, "seed {seed}");
         let second = world.add_guest("second", hosts[1], nat_address(2));
-        world.join(second, hosts[1]);
+        world.join_without_replay(second, hosts[1]);
         let all = [&hosts[..], &[laptop]].concat();
         let joined = world.run_until(secs(10), |world| {
             all_list_at_gateway(world, &all, second, hosts[1])
@@ -512,7 +512,7 @@ fn a_guest_finds_its_only_gateway_at_another_address() {
         world.crash(hosts[0]);
         world.move_away(hosts[0]);
         world.start(hosts[0]);
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         let is_back = world.run_until(secs(10), |world| {
             all_list_at_gateway(world, &hosts, laptop, hosts[0])
         });
@@ -530,12 +530,12 @@ fn a_guest_has_at_most_a_fifth_more_traffic_than_other_members() {
         let mut world = World::new(config);
         let members = world.cluster(20);
         world.make_gateway(members[0], 10);
-        world.join(members[0], members[1]);
+        world.join_without_replay(members[0], members[1]);
         let guests: Vec<HostId> = (0..10)
             .map(|number| world.add_guest(&format!("g{number}"), members[0], nat_address(number)))
             .collect();
         for &guest in &guests {
-            world.join(guest, members[1]);
+            world.join_without_replay(guest, members[1]);
         }
         let all = [&members[..], &guests].concat();
         assert!(
@@ -576,7 +576,7 @@ fn a_gateway_with_a_broken_disk_keeps_its_guests_and_takes_new_ones() {
         let hosts = world.cluster(4);
         world.host_mut(hosts[0]).config.records = true;
         world.make_gateway(hosts[0], 4);
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         let (first, joined) = try_join_guest(&mut world, &hosts, "first", 1);
         assert!(joined, "seed {seed}");
 
@@ -589,7 +589,7 @@ fn a_gateway_with_a_broken_disk_keeps_its_guests_and_takes_new_ones() {
         world.crash(hosts[0]);
         world.run_for(secs(1));
         world.start(hosts[0]);
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         world.run_for(secs(60));
         let all = [&hosts[..], &[first, second]].concat();
         assert!(world.all_alive(&all), "seed {seed}, {disk:?}");
@@ -617,7 +617,7 @@ fn a_guest_receives_large_query_responses_from_40_members_at_once() {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.cluster(40);
         world.make_gateway(hosts[0], 4);
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         let (laptop, joined) = try_join_guest(&mut world, &hosts, "laptop", 1);
         assert!(joined, "seed {seed}");
         for &host in &hosts {

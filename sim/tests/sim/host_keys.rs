@@ -51,7 +51,7 @@ fn assert_new_host_exchanges_keys(count: usize) {
     let (mut world, hosts) = settled(count, 0.02);
     let new = world.add("new");
     world.install_host_key(new);
-    world.join(new, hosts[0]);
+    world.join_without_replay(new, hosts[0]);
 
     let start = world.now();
     let is_done = world.run_until(MINUTE, |world| has_exchanged_keys(world, new, &hosts));
@@ -82,7 +82,7 @@ fn a_restarted_host_sends_three_to_six_host_key_requests_and_an_idle_cluster_non
         world.crash(hosts[7]);
         world.run_for(downtime);
         world.start(hosts[7]);
-        world.join(hosts[7], hosts[0]);
+        world.join_without_replay(hosts[7], hosts[0]);
         world.run_for(MINUTE * 2);
         assert!(world.all_alive(&hosts) && is_idle(&world, &hosts));
         let sent = requests_per_host(&mut world);
@@ -98,7 +98,7 @@ fn peers_learn_a_changed_host_key_after_a_restart_too_quick_to_be_detected() {
         world.crash(hosts[7]);
         change(&mut world, hosts[7]);
         world.start(hosts[7]);
-        world.join(hosts[7], hosts[0]);
+        world.join_without_replay(hosts[7], hosts[0]);
         assert!(world.run_until(MINUTE, |world| has_exchanged_keys(world, hosts[7], &hosts)));
         assert_eq!(world.failures(&hosts, &hosts), []);
         assert!(world.run_until(MINUTE * 5, |world| is_idle(world, &hosts)));
@@ -145,7 +145,7 @@ fn a_staggered_start_piggybacks_most_requests_on_probes() {
         let host = world.add(&format!("host{number}"));
         world.install_host_key(host);
         if let Some(&seed) = hosts.first() {
-            world.join(host, seed);
+            world.join_without_replay(host, seed);
         }
         hosts.push(host);
         world.run_for(Duration::from_millis(100));
@@ -187,7 +187,7 @@ fn a_member_without_a_host_key_is_not_asked_again() {
     world.tap();
     world.crash(hosts[0]);
     world.start(hosts[0]);
-    world.join(hosts[0], hosts[1]);
+    world.join_without_replay(hosts[0], hosts[1]);
     world.run_for(MINUTE * 2);
     assert_eq!(requests_per_host(&mut world)[0], 0);
 

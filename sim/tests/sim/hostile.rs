@@ -400,7 +400,7 @@ fn members_with_incompatible_protocol_versions_are_rejected() {
         }
 
         let late = world.add("late");
-        world.join(late, hosts[0]);
+        world.join_without_replay(late, hosts[0]);
         assert!(world.run_until(secs(20), |world| world.all_see(&hosts, late, MemberStatus::Alive)));
     }
 }

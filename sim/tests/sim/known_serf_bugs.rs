@@ -243,7 +243,7 @@ fn stale_deaths_of_high_incarnations_hide_no_member_after_a_mass_restart() {
         // All restart at once without state, while the stale dead messages still circulate.
         for &host in restart {
             world.start(host);
-            world.join(host, stay[1]);
+            world.join_without_replay(host, stay[1]);
         }
         for round in 0..20 {
             for (index, &host) in restart.iter().enumerate() {

@@ -81,7 +81,7 @@ fn nodes_that_join_in_a_chain_all_see_each_other() {
             let hosts = world.add_many(count);
             // A chain in the worst order: each joins the next before that one has joined any.
             for pair in hosts.windows(2) {
-                world.join(pair[0], pair[1]);
+                world.join_without_replay(pair[0], pair[1]);
             }
 
             let limit = secs(60);
@@ -120,7 +120,7 @@ fn a_lone_node_keeps_its_alive_broadcast_queued_until_a_peer_joins() {
     world.run_for(secs(20));
 
     world.tap();
-    world.join(hosts[1], hosts[0]);
+    world.join_without_replay(hosts[1], hosts[0]);
     world.run_for(secs(5));
 
     let own = world
@@ -284,7 +284,7 @@ fn a_restarted_node_with_incarnation_one_is_alive_everywhere_again() {
             world.run_for(pause);
             world.start(hosts[4]);
             assert_eq!(world.node(hosts[4]).incarnation(), 1);
-            world.join(hosts[4], hosts[1]);
+            world.join_without_replay(hosts[4], hosts[1]);
             assert!(
                 world.run_until(secs(20), |world| world.all_alive(&hosts)),
                 "seed {seed}, after {pause:?}"
@@ -360,7 +360,7 @@ fn a_pending_join_does_not_undo_a_leave() {
             let mut world = world(seed);
             let hosts = world.cluster(4);
             let leaver = world.add("late");
-            world.join(leaver, hosts[0]);
+            world.join_without_replay(leaver, hosts[0]);
             let joined = |world: &World| world.all_see(&hosts, leaver, MemberStatus::Alive);
             assert!(world.run_until(secs(20), joined));
 
@@ -372,7 +372,7 @@ fn a_pending_join_does_not_undo_a_leave() {
                 .to_vec();
             let join = Command::Join {
                 targets,
-                ignore_old: false,
+                ignore_old: true,
             };
             world.command(leaver, join);
             world.run_for(millis(before_timeout));
@@ -552,7 +552,7 @@ fn a_member_that_left_can_rejoin_at_another_address() {
         world.crash(hosts[1]);
 
         let moved = world.add("n1");
-        world.join(moved, hosts[0]);
+        world.join_without_replay(moved, hosts[0]);
 
         let back = |world: &World| {
             rest.iter().all(|&host| {

@@ -76,7 +76,7 @@ fn a_host_reports_being_in_a_minority_only_while_some_peer_is_reachable() {
         assert!(hears_nobody(&world, balancer), "seed {seed}");
 
         let new = world.add("new");
-        world.join(new, balancer);
+        world.join_without_replay(new, balancer);
         world.run_for(secs(1));
         assert!(!hears_nobody(&world, balancer), "seed {seed}");
         assert_eq!(routable_count(&world, balancer, &[new]), 1, "seed {seed}");
@@ -145,7 +145,7 @@ fn a_dead_member_reported_alive_after_a_partition_is_routable_only_until_declare
 
     world.net.links.heal();
     world.vanish(servers[4]);
-    world.join(balancers[0], servers[0]);
+    world.join_without_replay(balancers[0], servers[0]);
     world.run_for(Duration::from_millis(100));
     assert_eq!(routable_count(&world, balancers[0], servers), 5);
 

@@ -32,7 +32,7 @@ impl Fleet {
         };
         let hosts: Vec<HostId> = (0..count).map(add).collect();
         for &host in &hosts[1..] {
-            world.join(host, hosts[0]);
+            world.join_without_replay(host, hosts[0]);
         }
         assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
 
@@ -198,7 +198,7 @@ fn a_job_sent_after_its_owner_rejoined_runs_once_even_if_it_arrives_by_push_pull
         fleet.run_for(secs(3));
         fleet.world.net.links.block_udp(fleet.hosts[0], true);
         fleet.send(4, "fetched");
-        fleet.world.join(fleet.hosts[0], fleet.hosts[4]);
+        fleet.world.join_without_replay(fleet.hosts[0], fleet.hosts[4]);
         fleet.run_for(secs(1));
         fleet.world.net.links.block_udp(fleet.hosts[0], false);
 

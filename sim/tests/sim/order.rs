@@ -25,7 +25,7 @@ fn cluster(seed: u64, profile: &str, count: usize) -> (World, Vec<HostId>) {
     let add = |number| world.add_with(&format!("n{number}"), |config| config.records = true);
     let hosts: Vec<HostId> = (0..count).map(add).collect();
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     assert!(world.run_until(secs(120), |world| world.all_alive(&hosts)));
     world.run_for(secs(70));
@@ -138,7 +138,7 @@ fn a_predecessor_that_is_too_old_to_fetch_delays_no_event() {
         world.run_for(secs(130));
 
         hosts.push(world.add("new"));
-        world.join(hosts[3], hosts[0]);
+        world.join_without_replay(hosts[3], hosts[0]);
         world.run_for(secs(5));
         deploy(&mut world, hosts[0], 1000);
         let all_have = |world: &World| hosts.iter().all(|&host| versions(world, host).contains(&1000));

@@ -30,7 +30,7 @@ fn add_cluster(world: &mut World, prefix: &str, size: usize) -> Vec<HostId> {
     let add = |number| world.add_with(&format!("{prefix}{number}"), |config| config.records = true);
     let hosts: Vec<HostId> = (0..size).map(add).collect();
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     world.run_for(secs(70));
     hosts
@@ -133,7 +133,7 @@ fn a_rejoined_relay_breaks_the_order_only_if_it_restores_the_later_event() {
 
         world.net.links.heal();
         world.net.links.partition(&[sender], &[receiver]);
-        world.join(relay, receiver);
+        world.join_without_replay(relay, receiver);
         watch.run_for(&mut world, secs(2));
         world.net.links.heal();
         watch.run_for(&mut world, secs(200));
@@ -169,7 +169,7 @@ fn relay_with_late_gossip() -> (World, HostId, HostId) {
     world.replay(&late.expect("gossip to the relay"));
     world.run_for(Duration::from_millis(10));
     world.net.links.heal();
-    world.join(relay, receiver);
+    world.join_without_replay(relay, receiver);
     (world, relay, receiver)
 }
 

@@ -29,7 +29,7 @@ fn cluster(config: WorldConfig, count: usize, serfs: usize) -> (World, Vec<HostI
     let mut hosts = world.acquainted(count - serfs);
     for number in 0..serfs {
         let host = world.add_with(&format!("serf{number}"), |config| config.profile = as_serf());
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
         hosts.push(host);
     }
     assert!(serfs == 0 || world.run_until(secs(60), |world| world.all_alive(&hosts)));
@@ -445,7 +445,7 @@ fn a_member_that_has_restarted_does_not_run_the_handler_again() {
     world.crash(hosts[1]);
     world.net.links.heal();
     world.start(hosts[1]);
-    world.join(hosts[1], hosts[0]);
+    world.join_without_replay(hosts[1], hosts[0]);
     world.tap();
 
     assert_eq!(await_results(&mut world, hosts[0], key), (1, 1));
@@ -468,7 +468,7 @@ fn an_answer_from_a_new_member_does_not_end_a_query_early() {
     let op = KeyOp::List;
     let key_bytes = KeyBytes::default();
     let listing = world.command(hosts[0], Command::Keys { op, key: key_bytes });
-    world.join(newcomer, hosts[0]);
+    world.join_without_replay(newcomer, hosts[0]);
     world.run_for(Duration::from_millis(400));
     world.thaw(hosts[2]);
 

@@ -27,7 +27,7 @@ fn cluster(seed: u64) -> (World, Vec<HostId>) {
         .map(|number| add(&mut world, &format!("n{number}")))
         .collect();
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     world.run_for(secs(10));
@@ -38,7 +38,7 @@ fn cluster(seed: u64) -> (World, Vec<HostId>) {
 fn join_new_host(world: &mut World, name: &str, seed: HostId, unreachable: &[HostId]) -> HostId {
     let host = add(world, name);
     world.net.links.partition(&[host], unreachable);
-    world.join(host, seed);
+    world.join_without_replay(host, seed);
     assert!(world.run_until(secs(5), |world| world.node(host).stats().has_merged));
     host
 }
@@ -189,7 +189,7 @@ fn a_missed_prune_is_applied_later_unless_the_member_has_returned() {
             .links
             .partition(&[isolated], &[hosts[0], hosts[1], hosts[2], dead]);
         world.start(dead);
-        world.join(dead, hosts[0]);
+        world.join_without_replay(dead, hosts[0]);
         assert!(world.run_until(secs(60), |world| world.all_see(
             &hosts[..3],
             dead,

@@ -155,7 +155,7 @@ fn events(world: &World, host: HostId) -> Vec<String> {
 
 /// Joins `to`, and waits for the last stream. Gossip and repair have no time to help.
 fn join(world: &mut World, host: HostId, to: HostId) {
-    let id = world.join(host, to);
+    let id = world.join_without_replay(host, to);
     await_join(world, host, id);
 }
 
@@ -292,13 +292,13 @@ fn two_clusters_merge_through_a_new_member_that_joins_both() {
     let one = all[0];
     let two = all[1];
     for &host in &all[2..] {
-        world.join(host, all[host.0 % 2]);
+        world.join_without_replay(host, all[host.0 % 2]);
     }
     let link = world.add("link");
     world.run_for(secs(40));
 
-    world.join(link, one);
-    world.join(link, two);
+    world.join_without_replay(link, one);
+    world.join_without_replay(link, two);
     all.push(link);
     assert!(world.run_until(secs(1), |world| world.all_alive(&all)));
 }
@@ -331,7 +331,7 @@ fn serf_members_exchange_only_full_lists() {
     let serfs = ["serf-1", "serf-2", "serf-3", "serf-4"].map(|name| world.add_with(name, as_serf));
     hosts.extend(serfs);
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
 
     world.tap();
@@ -374,7 +374,7 @@ fn a_peer_that_restarts_during_a_digest_exchange_gets_the_full_member_list() {
             .set(host, peer, Link::steady(Duration::from_millis(2)));
         world.tap();
 
-        let id = world.join(host, peer);
+        let id = world.join_without_replay(host, peer);
         let is_request_under_way = |_| {
             world.run_for(Duration::from_micros(500));
             world.tapped().iter().any(|packet| kind(packet) == "tcp digests")

@@ -134,7 +134,7 @@ fn a_host_with_peers_keeps_retrying_a_dead_seed_beyond_the_retry_limit() {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.add_many(3);
         world.crash(hosts[2]);
-        world.join(hosts[1], hosts[0]);
+        world.join_without_replay(hosts[1], hosts[0]);
         world.run_for(secs(5));
         let retry = RetryJoin {
             names: vec!["n2".to_owned()],

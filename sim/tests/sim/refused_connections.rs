@@ -125,7 +125,7 @@ fn mixed_cluster(world: &mut World, count: usize, fyrds: usize) -> Vec<HostId> {
             }
         });
         if let Some(&first) = hosts.first() {
-            world.join(host, first);
+            world.join_without_replay(host, first);
         }
         hosts.push(host);
     }
@@ -166,7 +166,7 @@ fn detection_time_after_growth(seed: u64, in_turns: bool) -> Duration {
     world.run_for(secs(20));
     for number in 0..10 {
         let host = world.add(&format!("late{number}"));
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
         hosts.push(host);
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
@@ -237,7 +237,7 @@ fn a_process_restarted_in_place_within_two_seconds_never_fails() {
                 world.run_for(millis(1990));
                 world.start(host);
                 let seed_host = hosts.iter().copied().find(|&other| other != host);
-                world.join(host, seed_host.expect("another"));
+                world.join_without_replay(host, seed_host.expect("another"));
                 world.run_for(secs(7) + millis(seed * 130));
             }
 
@@ -367,7 +367,7 @@ fn a_killed_agent_is_detected_early_once_the_other_refusing_members_are_back() {
 
     for &host in &hosts[7..] {
         world.start(host);
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     // The suspicion itself lasts at least 30 s.
     world.run_for(secs(15));

@@ -18,7 +18,7 @@ fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
     let add = |number| world.add_with(&format!("n{number}"), |config| config.records = true);
     let hosts: Vec<HostId> = (0..count).map(add).collect();
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     (world, hosts)

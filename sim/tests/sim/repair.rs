@@ -164,7 +164,7 @@ fn forms_at_once(profile: &Profile, seed: u64) -> bool {
     for number in 0..40_usize {
         let host = world.add(&format!("n{number}"));
         if let Some(last) = number.checked_sub(1) {
-            world.join(host, hosts[last % number.min(10)]);
+            world.join_without_replay(host, hosts[last % number.min(10)]);
         }
         hosts.push(host);
         world.run_for(Duration::from_millis(if number < 10 { 100 } else { 3 }));
@@ -203,7 +203,7 @@ fn among_serf_peers_push_pulls_come_as_often_as_with_serf() {
         })
         .collect();
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     world.run_for(secs(60));

@@ -26,7 +26,7 @@ fn record_and_replay(window: Option<Duration>, after: Duration) -> (u64, u64) {
     let hosts = world.cluster(3);
 
     world.tap();
-    let joining = world.join(hosts[0], hosts[1]);
+    let joining = world.join_without_replay(hosts[0], hosts[1]);
     world.run_for(Duration::from_secs(20));
     assert!(world.host(hosts[0]).answers.contains_key(&joining));
     let recorded = world.tapped();
@@ -71,7 +71,7 @@ fn a_host_with_clock_skew_beyond_the_window_cannot_join() {
     let join = |world: &mut World, name: &str, ahead: u64| -> (HostId, Vec<String>) {
         let host = world.add(name);
         world.jump_clock(host, Duration::from_secs(ahead));
-        let joining = world.join(host, hosts[0]);
+        let joining = world.join_without_replay(host, hosts[0]);
         world.run_for(Duration::from_secs(20));
         match &world.host(host).answers[&joining].1 {
             Answer::Joined { errors, .. } => {

@@ -371,7 +371,7 @@ fn a_failed_host_that_restarts_on_wan_is_listed_within_a_second_and_a_half() {
         world.run_for(secs(10));
 
         world.start(failed);
-        world.join(failed, peers[0]);
+        world.join_without_replay(failed, peers[0]);
         world.run_for(Duration::from_millis(1500));
 
         for &peer in peers {

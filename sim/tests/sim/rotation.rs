@@ -165,7 +165,7 @@ fn a_member_that_restarts_without_the_new_key_gets_it_again() {
         world.crash(hosts[1]);
         world.set_key(hosts[1], Some(key(0)));
         world.start(hosts[1]);
-        world.join(hosts[1], hosts[0]);
+        world.join_without_replay(hosts[1], hosts[0]);
         let outcome = await_outcome(&mut world, hosts[0]);
         assert!(
             last_rotation(&world, hosts[0]).is_done(),
@@ -488,7 +488,7 @@ fn a_member_that_leaves_and_rejoins_during_a_rotation_gets_the_new_key() {
         }
         world.run_for(Duration::from_secs(20));
         world.start(hosts[3]);
-        world.join(hosts[3], hosts[0]);
+        world.join_without_replay(hosts[3], hosts[0]);
 
         let end = await_outcome(&mut world, hosts[0]);
         assert!(
@@ -502,7 +502,7 @@ fn a_member_that_leaves_and_rejoins_during_a_rotation_gets_the_new_key() {
 /// Starts n3 without a snapshot, and runs the world until n0 has heard of it. Returns the status that n0 lists.
 fn reinstall(world: &mut World, hosts: &[HostId]) -> MemberStatus {
     world.start_with(hosts[3], |config| config.records = false);
-    world.join(hosts[3], hosts[0]);
+    world.join_without_replay(hosts[3], hosts[0]);
     let has_heard = |world: &World| world.host(hosts[0]).status_of("n3") == Some(MemberStatus::Alive);
     assert!(world.run_until(Duration::from_secs(5), has_heard));
     world.node(hosts[0]).members()[3].status
@@ -743,7 +743,7 @@ fn a_rotation_waits_for_a_rebooting_member_as_long_as_its_timeout() {
             "{timeout} s"
         );
         world.start(hosts[2]);
-        world.join(hosts[2], hosts[0]);
+        world.join_without_replay(hosts[2], hosts[0]);
         await_outcome(&mut world, hosts[0]);
         assert_keyrings(&world, &hosts[..2], &[1]);
         assert_keyrings(&world, &hosts[2..], &[u8::from(is_awaited)]);

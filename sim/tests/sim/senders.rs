@@ -404,7 +404,7 @@ fn a_lone_host_that_joins_a_cluster_with_the_same_key_and_first_event_brings_no_
 
         retry_join(&mut world, moved, &[production]);
         world.run_for(ms(10_000));
-        world.join(production, moved);
+        world.join_without_replay(production, moved);
         world.run_for(ms(300_000));
         assert_eq!(delivered_names(&world, production), ["first"]);
     }

@@ -177,7 +177,7 @@ fn an_event_that_fits_no_packet_travels_by_push_pull_and_leaves_no_backlog() {
         let mut world = world(seed);
         let hosts = world.cluster(12);
         let speaker = world.add_with("speaker", |config| config.user_event_size_limit = 9216);
-        world.join(speaker, hosts[0]);
+        world.join_without_replay(speaker, hosts[0]);
         world.run_for(secs(10));
         assert_eq!(world.ask(speaker, event("long", &[7; 9000])), Answer::Done);
         let heard = |world: &World| {
@@ -203,7 +203,7 @@ fn a_mass_join_does_not_starve_user_events() {
         let late = world.add_with(&format!("late-node-with-a-name-{i}"), |config| {
             config.tags = [("text".to_owned(), "x".repeat(150))].into();
         });
-        world.join(late, hosts[0]);
+        world.join_without_replay(late, hosts[0]);
     }
     world.run_for(Duration::from_millis(600));
     for i in 0..10 {
@@ -394,7 +394,7 @@ fn filters_choose_the_nodes_that_answer() {
         })
         .collect();
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     assert!(world.run_until(secs(20), |world| world.all_alive(&hosts)));
 
@@ -597,7 +597,7 @@ fn a_new_node_loses_a_name_conflict_with_an_existing_member() {
         let hosts = world.cluster(6);
 
         let twin = world.add("n2");
-        world.join(twin, hosts[0]);
+        world.join_without_replay(twin, hosts[0]);
         let lost = |world: &World| world.host(twin).lost_name.is_some();
         assert!(world.run_until(secs(60), lost), "seed {seed}");
         world.crash(twin);
@@ -660,7 +660,7 @@ fn network_coordinates_predict_round_trip_times_in_a_line_topology() {
                 .links
                 .set(a, b, Link::steady(Duration::from_millis(5 * (j - i) as u64)));
         }
-        world.join(a, hosts[0]);
+        world.join_without_replay(a, hosts[0]);
     }
     world.run_for(secs(1800));
 
@@ -692,7 +692,7 @@ fn encrypted_packets_leak_no_names_and_fit_the_size_limit() {
         .map(|i| world.add_with(&format!("secretname{i}"), |config| config.tags = tags.clone()))
         .collect();
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
 

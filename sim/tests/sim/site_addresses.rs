@@ -38,7 +38,7 @@ fn unjoined_sites(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<Host
 fn joined_sites(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<HostId>) {
     let (mut world, hosts) = unjoined_sites(seed, size, has_hairpin);
     for &host in &hosts[1..] {
-        world.join(host, hosts[usize::from(host.0 % SITES == 0)]);
+        world.join_without_replay(host, hosts[usize::from(host.0 % SITES == 0)]);
     }
     assert!(world.run_until(secs(120), |world| world.all_alive(&hosts)));
     (world, hosts)
@@ -54,7 +54,7 @@ fn join_inside(world: &mut World, host: HostId, seed: HostId) {
     let addr = world.net.links.inside(seed).expect("an address");
     let join = Command::Join {
         targets: vec![JoinTarget { name: None, addr }],
-        ignore_old: false,
+        ignore_old: true,
     };
     world.command(host, join);
 }

@@ -126,7 +126,7 @@ fn a_large_site_whose_inner_network_breaks_accuses_few_hosts() {
             world.start(host);
         }
         for &host in &hosts {
-            world.join(host, hosts[31]);
+            world.join_without_replay(host, hosts[31]);
         }
         world.run_for(secs(60));
         assert!(world.all_alive(&hosts));
@@ -191,7 +191,7 @@ fn a_host_with_a_wrong_site_tag_gets_the_clusters_timing() {
         world.crash(mistagged);
         world.run_for(secs(1));
         world.start(mistagged);
-        world.join(mistagged, hosts[0]);
+        world.join_without_replay(mistagged, hosts[0]);
         world.run_for(secs(120));
         let failed = is_failed_after(&mut world, &hosts, mistagged, secs(20));
         assert!(!failed, "seed {seed}");
@@ -207,7 +207,7 @@ fn members_without_site_settings_get_all_events_and_fast_failure_reports() {
             world.host_mut(host).site = None;
             world.crash(host);
             world.start(host);
-            world.join(host, hosts[17]);
+            world.join_without_replay(host, hosts[17]);
         }
         world.run_for(secs(60));
 
@@ -241,7 +241,7 @@ fn the_site_tag_can_change_in_a_rolling_restart() {
             host_mut.site = Some(SiteSettings::new("zone", profile("lan").pace()));
             world.crash(host);
             world.start(host);
-            world.join(host, hosts[(number + 1) % hosts.len()]);
+            world.join_without_replay(host, hosts[(number + 1) % hosts.len()]);
             world.run_for(secs(10));
             assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}: host {number}");
         }

@@ -52,7 +52,7 @@ fn cluster(seed: u64, size: usize, gateways: usize) -> (World, Vec<HostId>) {
         world.make_gateway(gateway, 4);
     }
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
 
     world.run_for(secs(30));

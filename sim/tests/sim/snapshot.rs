@@ -44,7 +44,7 @@ fn cluster_of(mut config: WorldConfig, count: usize) -> (World, Vec<HostId>) {
         .map(|i| world.add_with(&format!("n{i}"), |config| config.records = true))
         .collect();
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     (world, hosts)
@@ -123,6 +123,7 @@ fn gossiped_events_wait_for_older_ones_that_were_missed() {
         );
 
         world.net.links.heal();
+        // The host has left for good, so it catches up only by a replay.
         world.join(restarted, sender);
         world.run_for(secs(30));
 
@@ -281,7 +282,7 @@ fn a_restarted_node_ignores_a_stale_leave_intent() {
             == Some(MemberStatus::Left))
     );
     world.start(hosts[2]);
-    world.join(hosts[2], hosts[1]);
+    world.join_without_replay(hosts[2], hosts[1]);
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     world.run_for(secs(60));
 
@@ -344,7 +345,7 @@ fn a_restarted_node_learns_which_members_left_or_failed_meanwhile() {
             world.start(restarted);
         } else {
             start_without_rejoin(&mut world, restarted);
-            world.join(hosts[1], restarted);
+            world.join_without_replay(hosts[1], restarted);
         }
 
         let known = |world: &World| {
@@ -532,7 +533,7 @@ fn a_node_restarted_after_a_leave_rejoins_only_with_rejoin_after_leave() {
 
         // After a later crash, the earlier leave no longer prevents a rejoin.
         if !rejoin_after_leave {
-            world.join(restarted, hosts[0]);
+            world.join_without_replay(restarted, hosts[0]);
             world.run_for(secs(60));
         }
         world.crash(restarted);
@@ -554,7 +555,7 @@ fn a_node_that_has_left_lists_no_former_member_when_a_stranger_joins_it() {
     }
 
     let stranger = world.add("stranger");
-    world.join(stranger, restarted);
+    world.join_without_replay(stranger, restarted);
     world.run_for(secs(120));
     assert_eq!(world.node(restarted).known(), 2);
 

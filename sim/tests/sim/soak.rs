@@ -21,7 +21,7 @@ fn inject_random_fault(world: &mut World, hosts: &[HostId], rng: &mut Xoshiro256
         0 if power != Power::Down => world.crash(host),
         1 | 2 if power == Power::Down => {
             world.start(host);
-            world.join(host, hosts[0]);
+            world.join_without_replay(host, hosts[0]);
         }
         3 if power == Power::Up => world.freeze(host),
         4 | 5 => world.thaw(host),
@@ -74,7 +74,7 @@ fn end_faults(world: &mut World, hosts: &[HostId]) {
 
     world.run_for(Duration::from_secs(1));
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
 }
 

@@ -23,12 +23,12 @@ fn cluster_with_tunnelled_guest(seed: u64) -> (World, Vec<HostId>, HostId) {
     let mut all = world.cluster(5);
     for &gateway in &all[..2] {
         world.make_gateway(gateway, 4);
-        world.join(gateway, all[2]);
+        world.join_without_replay(gateway, all[2]);
     }
 
     world.net.links.block_udp(HostId(all.len()), true);
     let laptop = world.add_guest("laptop", all[0], nat_address(1));
-    world.join(laptop, all[0]);
+    world.join_without_replay(laptop, all[0]);
     all.push(laptop);
     let joined = world.run_until(secs(10), |world| world.all_alive(&all));
     assert!(joined, "seed {seed}: the laptop is no member");

@@ -70,7 +70,7 @@ impl Fleet {
                 .set(hosts[region], hosts[region + REGIONS], Link::lan());
         }
         for &host in &hosts[1..] {
-            world.join(host, hosts[0]);
+            world.join_without_replay(host, hosts[0]);
         }
 
         let mut watch = Watch::with(vec![

@@ -36,7 +36,7 @@ fn four_hosts(seed: u64) -> World {
     add_host(&mut world, "a");
     for name in ["b", "c", "d"] {
         let host = add_host(&mut world, name);
-        world.join(host, A);
+        world.join_without_replay(host, A);
     }
     world.run_for(secs(30));
     assert!(world.all_alive(&[A, B, C, D]));
@@ -104,7 +104,7 @@ fn a_host_that_hears_of_the_failure_but_not_of_the_return_spreads_no_leave() {
 
         world.net.links.heal();
         world.run_for(secs(2));
-        world.join(B, A);
+        world.join_without_replay(B, A);
         world.run_for(secs(120));
         assert!(world.all_see(&[A, C], D, MemberStatus::Failed), "seed {seed}");
     }
@@ -152,7 +152,7 @@ fn a_leave_that_only_one_host_has_seen_spreads() {
 /// Returns a clone of `d` whose vote on its name is running.
 fn add_clone(world: &mut World) -> HostId {
     let clone = add_host(world, "d");
-    world.join(clone, A);
+    world.join_without_replay(clone, A);
     world.run_for(secs(3));
     assert_eq!(world.host(clone).lost_name, None);
     clone
@@ -185,7 +185,7 @@ fn the_leave_of_the_original_is_heard_while_a_clone_runs() {
         let mut world = four_hosts(seed);
         let clone = add_clone(&mut world);
         // This makes the original hold a vote, too.
-        world.join(clone, D);
+        world.join_without_replay(clone, D);
         world.run_for(secs(1));
         leave(&mut world, D);
         for host in [A, B, C] {

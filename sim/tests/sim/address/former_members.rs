@@ -17,14 +17,14 @@ fn a_former_member_running_alone_causes_no_address_warning_and_is_not_rejoined()
         let stays = add_stopped_host(&mut world, "stays");
         world.start(stays);
         if is_joiner {
-            world.join(stays, leaver);
+            world.join_without_replay(stays, leaver);
         } else {
-            world.join(leaver, stays);
+            world.join_without_replay(leaver, stays);
         }
         world.run_for(secs(10));
         if has_failed_member {
             let third = world.add("third");
-            world.join(third, leaver);
+            world.join_without_replay(third, leaver);
             world.run_for(secs(10));
             world.crash(third);
         }

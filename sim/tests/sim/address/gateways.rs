@@ -45,7 +45,7 @@ fn a_host_behind_nat_uses_a_gateway_that_starts_later() {
         assert!(wait < 40 || obstacle(&world, laptop) == Some(Obstacle::Blocked));
         assert!(world.failures(&hosts[2..3], &[laptop]).len() <= 1);
         world.make_gateway(hosts[0], 4);
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 30);
     }
 }
@@ -140,7 +140,7 @@ fn a_guest_reports_its_isolated_gateway_until_the_partition_heals() {
             "seed {seed}"
         );
         world.net.links.heal();
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 30);
     }
 }
@@ -225,7 +225,7 @@ fn a_guest_whose_only_gateway_is_down_sends_no_refutations_or_suspicions() {
         }
 
         world.start(hosts[0]);
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 15);
         assert_eq!(obstacle(&world, laptop), None);
     }
@@ -258,7 +258,7 @@ fn a_join_waits_for_a_tunnel_even_with_the_local_profile() {
     world.net.links.block_udp(laptop, true);
 
     world.start(laptop);
-    let join = world.join(laptop, hosts[4]);
+    let join = world.join_without_replay(laptop, hosts[4]);
     assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 8);
     assert_eq!(address_change_count(&world, hosts[2], laptop), 0);
     assert!(matches!(
@@ -333,7 +333,7 @@ fn guests_on_a_wan_report_the_loss_of_their_only_gateway_before_members_notice_i
         let mut world = World::new(wan(seed));
         let hosts = world.cluster(2);
         world.make_gateway(hosts[0], 16);
-        world.join(hosts[0], hosts[1]);
+        world.join_without_replay(hosts[0], hosts[1]);
         world.run_for(secs(20));
         let laptops = [1, 2, 3, 4, 5, 6].map(|number| {
             let laptop = add_stopped_host(&mut world, &format!("laptop{number}"));
@@ -406,12 +406,12 @@ fn guests_that_fail_over_together_learn_of_each_other() {
         let mut world = World::new(wan(seed));
         let mut hosts = world.cluster(12);
         world.make_gateway(hosts[0], 16);
-        world.join(hosts[0], hosts[4]);
+        world.join_without_replay(hosts[0], hosts[4]);
         world.run_for(secs(20));
         let laptops = [1, 2, 3, 4, 5, 6, 7, 8]
             .map(|n| add_tunnelled_guest(&mut world, hosts[4], &format!("laptop{n}")));
         world.make_gateway(hosts[1], 16);
-        world.join(hosts[1], hosts[4]);
+        world.join_without_replay(hosts[1], hosts[4]);
         world.run_for(secs(60));
 
         world.vanish(hosts.remove(0));

@@ -198,7 +198,7 @@ fn the_last_agent_on_a_machine_declares_the_others_failed() {
         })
     });
     for other in others {
-        world.join(other, first);
+        world.join_without_replay(other, first);
     }
     world.run_for(secs(10));
 

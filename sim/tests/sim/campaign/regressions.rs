@@ -47,7 +47,7 @@ fn cluster(config: WorldConfig, count: usize) -> (World, Vec<HostId>) {
         world.start(host);
     }
     for &host in &hosts[1..] {
-        world.join(host, hosts[0]);
+        world.join_without_replay(host, hosts[0]);
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     world.run_for(secs(20));
@@ -60,7 +60,7 @@ fn cluster_with_guest(blocks_udp: bool) -> (World, Vec<HostId>) {
     world.make_gateway(hosts[0], 4);
     world.net.links.block_udp(HostId(4), blocks_udp);
     hosts.push(world.add_guest("laptop", hosts[0], nat_address(1)));
-    world.join(hosts[4], hosts[0]);
+    world.join_without_replay(hosts[4], hosts[0]);
     assert!(world.run_until(secs(20), |world| world.all_alive(&hosts)));
     world.run_for(secs(20));
     (world, hosts)
@@ -99,12 +99,12 @@ fn a_guest_that_restarts_just_after_a_failure_still_gossips() {
     let mut world = World::new(WorldConfig::new(1));
     let hosts = world.cluster(4);
     world.make_gateway(hosts[0], 4);
-    world.join(hosts[0], hosts[1]);
+    world.join_without_replay(hosts[0], hosts[1]);
     let guest = world.add_guest("laptop", hosts[0], SocketAddr::from(([192, 0, 2, 1], 40_000)));
     world.crash(guest);
     world.host_mut(guest).config.records = true;
     world.start(guest);
-    world.join(guest, hosts[0]);
+    world.join_without_replay(guest, hosts[0]);
     assert!(world.run_until(secs(20), |world| {
         world.all_alive(&[&hosts[..], &[guest]].concat())
     }));
@@ -143,12 +143,12 @@ fn a_paused_guest_learns_the_new_address_of_a_guest_behind_the_same_nat() {
     let mut hosts = world.cluster(4);
     for gateway in [0, 1] {
         world.make_gateway(hosts[gateway], 4);
-        world.join(hosts[gateway], hosts[2]);
+        world.join_without_replay(hosts[gateway], hosts[2]);
     }
     let [mover, neighbour] = [("mover", 0), ("neighbour", 1)].map(|(name, gateway)| {
         let outer = SocketAddr::from(([192, 0, 2, 1], 40_000 + gateway as u16));
         let guest = world.add_guest(name, hosts[gateway], outer);
-        world.join(guest, hosts[2]);
+        world.join_without_replay(guest, hosts[2]);
         guest
     });
     hosts.extend([mover, neighbour]);
@@ -216,7 +216,7 @@ fn a_member_in_another_site_is_not_listed_as_leaving_for_good() {
 
         world.net.links.partition(&[mistaken], &others);
         forge_leave(&mut world, subject, mistaken);
-        world.join(subject, hosts[1]);
+        world.join_without_replay(subject, hosts[1]);
         world.run_for(secs(3));
         world.net.links.heal();
 
@@ -567,7 +567,7 @@ fn a_host_returns_to_its_address_within_a_minute_after_several_outages() {
             let serf = world.add_with(name, |config| {
                 config.profile = Profile::parse("serf", text).expect("a valid profile")
             });
-            world.join(serf, mover);
+            world.join_without_replay(serf, mover);
         }
         let main = world.host(mover).addr();
         world.add_fallback(mover, Fallback::Floating);
@@ -628,10 +628,10 @@ fn a_guest_without_udp_that_roams_after_a_pause_of_its_gateway_opens_a_new_tunne
     let mut world = World::new(WorldConfig::new(1));
     let mut hosts = world.add_many(2);
     world.make_gateway(hosts[0], 4);
-    world.join(hosts[1], hosts[0]);
+    world.join_without_replay(hosts[1], hosts[0]);
     let guest = world.add_guest("guest", hosts[0], ([192, 0, 2, 1], 40_000).into());
     world.net.links.block_udp(guest, true);
-    world.join(guest, hosts[0]);
+    world.join_without_replay(guest, hosts[0]);
     hosts.push(guest);
 
     // Some of these pauses delay one refresh. The ack of the ping that goes with its repeat follows the answer.

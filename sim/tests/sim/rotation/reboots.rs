@@ -34,7 +34,7 @@ fn shut_down(world: &mut World, host: HostId) {
 
 fn boot(world: &mut World, host: HostId, seed: HostId) {
     world.start(host);
-    world.join(host, seed);
+    world.join_without_replay(host, seed);
 }
 
 #[track_caller]

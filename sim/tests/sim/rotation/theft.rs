@@ -31,8 +31,8 @@ impl TheftScenario {
         world.host_mut(gateway).keys.save_time = millis(200);
         let guest = world.add_guest("guest", gateway, SocketAddr::from(([192, 0, 2, 1], 20_000)));
         remaining.push(guest);
-        world.join(gateway, remaining[0]);
-        world.join(guest, remaining[0]);
+        world.join_without_replay(gateway, remaining[0]);
+        world.join_without_replay(guest, remaining[0]);
         let all = [&remaining[..], &[stolen]].concat();
         assert!(world.run_until(Duration::from_secs(60), |world| world.all_alive(&all)));
         if let Some(fault) = fault {

@@ -123,7 +123,7 @@ fn a_new_host_joins_seeds_that_accept_no_digests() {
                 config.profile =
                     Profile::parse("serf.toml", "base = 'wan'\nas_serf = true").expect("a profile");
             });
-            world.join(serf, hosts[0]);
+            world.join_without_replay(serf, hosts[0]);
             hosts.push(serf);
         }
         send_large_events(&mut world, hosts[0], 0..OLD_EVENTS);

@@ -44,7 +44,7 @@ fn a_member_that_advertises_its_container_bridge_owes_no_response() {
         let mut watch = watch_until_settled(&mut world);
 
         world.start(bridged);
-        world.join(bridged, hosts[0]);
+        world.join_without_replay(bridged, hosts[0]);
         let is_listed = |world: &World| world.all_see(&hosts, bridged, MemberStatus::Alive);
         assert!(world.run_until(secs(10), is_listed), "seed {seed}");
         watch.run_for(&mut world, millis(1500));

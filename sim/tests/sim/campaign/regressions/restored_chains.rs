@@ -66,7 +66,7 @@ impl Scenario {
         self.block_streams_except(&[SENDER, host]);
         // A restarted host offers its restored events only after the first push/pull.
         for _ in 0..2 {
-            self.world.join(host, SENDER);
+            self.world.join_without_replay(host, SENDER);
             self.watch.run_for(&mut self.world, millis(500));
         }
         self.block_streams_except(&[]);
