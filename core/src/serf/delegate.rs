@@ -199,6 +199,14 @@ impl Delegate for Serf {
         self.cx.broadcasts.events.prune(0);
     }
 
+    fn has_queued_queries(&self) -> bool {
+        !self.cx.broadcasts.queries.is_empty()
+    }
+
+    fn discard_stale_queries(&mut self) {
+        self.queries.discard_stale_broadcasts(&mut self.cx);
+    }
+
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>> {
         let failed = self.members.failed().filter(|(_, since)| *since >= at);
         failed.map(|(facts, _)| Arc::clone(facts)).collect()

@@ -87,6 +87,14 @@ pub trait Delegate {
     /// Drops the user events that wait for gossip, because there is no member to send them to.
     #[doc(hidden)]
     fn discard_queued_events(&mut self) {}
+    /// Returns true if queries wait for gossip.
+    #[doc(hidden)]
+    fn has_queued_queries(&self) -> bool {
+        false
+    }
+    /// Drops the queries that wait for gossip, except for this node's own running ones.
+    #[doc(hidden)]
+    fn discard_stale_queries(&mut self) {}
     /// The members that have failed at `at` or later, and have not returned. Called after a partition.
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>>;
     /// The nodes that the delegate tries to reconnect to: failed members, and members from before the last

@@ -146,8 +146,9 @@ impl Swim {
     /// Schedules the gossip of newly queued broadcasts. Call this after each input.
     pub(crate) fn schedule_gossip(&mut self, cx: &mut Context<'_>) {
         let may_announce = self.path.may_gossip(&self.detector);
+        let has_queued = cx.delegate.has_queued_events() || cx.delegate.has_queued_queries();
         // The search for a live peer comes last, because it reads the whole list if there is none.
-        if cx.delegate.has_queued_events() && (!may_announce || !self.has_peers()) {
+        if has_queued && (!may_announce || !self.has_peers()) {
             self.detector.liveness.after_outage.note_no_gossip_target(cx);
         }
         if may_announce {

@@ -12,6 +12,7 @@ mod coalescing;
 mod cross_site_gossip;
 mod encryption;
 mod event_traffic;
+mod expired_queries;
 mod gossip;
 mod guest_load;
 mod guests;

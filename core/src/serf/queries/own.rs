@@ -287,6 +287,16 @@ impl Queries {
         }
     }
 
+    /// Removes all queries from the gossip queue except this node's running ones. Only the asker knows whether
+    /// a query has ended.
+    pub fn discard_stale_broadcasts(&self, cx: &mut Context) {
+        let is_running = |message: &[u8]| match SerfMessage::decode(&message[1..]) {
+            Ok(SerfMessage::Query(query)) => self.own.running.contains_key(&(query.ltime, query.id)),
+            _ => false,
+        };
+        cx.broadcasts.queries.retain(is_running);
+    }
+
     /// Returns true if the cluster is voting about this node's name.
     pub fn is_name_vote_running(&self) -> bool {
         self.own

@@ -72,8 +72,16 @@ impl AfterOutage {
 
     /// Discards the queued user events when there is no gossip target, and treats them as lost in an outage.
     /// In the queue they would later be sent together, and coalescing would merge them.
+    ///
+    /// Also discards the queries that may have ended. A query has no timestamp, so the next peer would obey it
+    /// however old it is, and could switch to a retired key.
     pub fn note_no_gossip_target(&mut self, cx: &mut Context<'_>) {
-        if !cx.config.profile.behaves_as_serf() {
+        if cx.config.profile.behaves_as_serf() {
+            return;
+        }
+
+        cx.delegate.discard_stale_queries();
+        if cx.delegate.has_queued_events() {
             cx.delegate.discard_queued_events();
             self.is_check_due = true;
         }
