@@ -29,6 +29,7 @@ mod once_jobs;
 mod order;
 mod order_after_restart;
 mod queries;
+mod quiet_outages;
 mod quorums;
 mod range_digests;
 mod reconnection;

@@ -419,9 +419,8 @@ impl EventCache {
         }
     }
 
-    /// Returns true if a peer with this digest has the same events as this node. Also returns true if the
-    /// digest begins below this node's floor: the peer may then have more events, but this node would ignore
-    /// them.
+    /// Returns true if a peer with this digest has the same events as this node. A digest that begins below
+    /// this node's floor may cover events that this node ignores, so then only a later clock is a difference.
     pub fn matches_digest(&self, admission: &Admission, digest: &[u8]) -> bool {
         let &[t0, t1, c0, c1, c2, c3, s0, s1, s2, s3] = digest else {
             return true;
@@ -434,7 +433,12 @@ impl EventCache {
         let ahead = u32::from_be_bytes([c0, c1, c2, c3]).wrapping_sub(own as u32) as i32;
         let clock = own.saturating_add_signed(ahead.into());
         let from = clock.saturating_sub(times.into());
-        from < admission.floor() || (clock == own && sum == self.hash_sum(admission, from))
+
+        // The first event has Lamport time 1, so a floor of 1 hides none.
+        if from.max(1) < admission.floor() {
+            return clock <= own;
+        }
+        clock == own && sum == self.hash_sum(admission, from)
     }
 
     /// The events from this Lamport time on that are not withheld from peers.

@@ -357,6 +357,10 @@ fn event_digests_ignore_differences_below_the_minimum_accepted_lamport_time() {
         (&[1, 2, 3], 0, 4, false),
         (&[1, 3], 0, 9, false),
         (&[1, 2, 3], 3, 4, true),
+        (&[1, 2, 3], 3, 9, true),
+        (&[1, 2, 3, 4], 3, 4, false),
+        (&[1, 2, 3], 1, 4, false),
+        (&[1, 3], 1, 4, true),
     ] {
         let (mut serf, mut peer, mut digest) = (fresh_node(), fresh_node(), Vec::new());
         push_pull(&mut serf, &[1, 3]);
