@@ -17,7 +17,7 @@ fn cluster(seed: u64, gateways: usize) -> (World, Vec<HostId>) {
     let hosts = world.cluster(4);
     for &gateway in &hosts[..gateways] {
         world.make_gateway(gateway, 4);
-        world.join(gateway, hosts[3]);
+        world.join_without_replay(gateway, hosts[3]);
     }
     let are_known = |world: &World| hosts.iter().all(|&host| known_gateways(world, host) == gateways);
     assert!(world.run_until(secs(60), are_known), "seed {seed}");
@@ -79,7 +79,7 @@ fn a_host_behind_nat_becomes_a_guest_and_never_announces_its_own_address() {
         let (mut world, hosts) = cluster(seed, 2);
         let laptop = add_host(&mut world, "laptop", true);
         for _ in 0..2 {
-            world.join(laptop, hosts[2]);
+            world.join_without_replay(laptop, hosts[2]);
             let begun = world.now();
             assert_eq!(
                 joins_at_own_address(&mut world, &hosts, laptop),
@@ -102,7 +102,7 @@ fn a_host_behind_nat_with_gateways_disabled_announces_its_own_address() {
     world.host_mut(laptop).may_need_gateway = false;
     world.crash(laptop);
     world.start(laptop);
-    world.join(laptop, hosts[2]);
+    world.join_without_replay(laptop, hosts[2]);
     assert_eq!(joins_at_own_address(&mut world, &hosts[2..3], laptop), Some(true));
 }
 
@@ -113,7 +113,7 @@ fn a_host_that_a_gateway_reaches_joins_at_once_with_its_own_address() {
         // The other gateway is at a site that does not reach the host.
         let host = add_host(&mut world, "server", false);
         world.net.links.refuse(hosts[0], host);
-        world.join(host, hosts[2]);
+        world.join_without_replay(host, hosts[2]);
         let begun = world.now();
         assert_eq!(
             joins_at_own_address(&mut world, &hosts[1..], host),
@@ -132,7 +132,7 @@ fn without_gateways_nat_detection_costs_one_exchange_per_start() {
         let host = add_host(&mut world, "server", false);
         world.tap();
         for _ in 0..2 {
-            world.join(host, hosts[0]);
+            world.join_without_replay(host, hosts[0]);
             let begun = world.now();
             assert_eq!(
                 joins_at_own_address(&mut world, &hosts, host),
@@ -140,7 +140,7 @@ fn without_gateways_nat_detection_costs_one_exchange_per_start() {
                 "seed {seed}"
             );
             assert!(world.now().since(begun) < secs(1), "seed {seed}");
-            world.join(host, hosts[1]);
+            world.join_without_replay(host, hosts[1]);
             world.run_for(secs(5));
 
             let packets = world.tapped();
@@ -172,7 +172,7 @@ fn a_gateway_failure_during_the_check_is_not_taken_for_nat() {
             let (mut world, hosts) = cluster(seed, gateways);
             let laptop = add_host(&mut world, "laptop", true);
 
-            let join = world.join(laptop, hosts[2]);
+            let join = world.join_without_replay(laptop, hosts[2]);
             world.run_for(Duration::from_millis(500));
             world.vanish(hosts[0]);
             world.run_for(secs(20));
@@ -194,7 +194,7 @@ fn a_short_fault_at_restart_does_not_make_a_member_a_guest() {
         for (fault, is_guest) in [(5, false), (60, true)] {
             let (mut world, hosts) = cluster(seed, 1);
             let host = add_host(&mut world, "server", false);
-            world.join(host, hosts[1]);
+            world.join_without_replay(host, hosts[1]);
             assert_eq!(
                 joins_at_own_address(&mut world, &hosts, host),
                 Some(true),
@@ -225,14 +225,14 @@ fn a_host_joins_directly_if_the_gateway_has_no_free_port() {
         for number in 0..4 {
             let outer = SocketAddr::from(([192, 0, 2, 10 + number], 40_000));
             let guest = world.add_guest(&format!("guest{number}"), hosts[0], outer);
-            world.join(guest, hosts[0]);
+            world.join_without_replay(guest, hosts[0]);
             joins_at_own_address(&mut world, &hosts, guest);
         }
         let laptop = add_host(&mut world, "laptop", true);
 
-        let join = world.join(laptop, hosts[2]);
-        world.run_for(secs(25));
+        let join = world.join_without_replay(laptop, hosts[2]);
+        let has_joined = |world: &World| world.host(laptop).answers.contains_key(&join);
+        assert!(world.run_until(secs(25), has_joined), "seed {seed}");
         assert!(world.node(laptop).via().is_none(), "seed {seed}");
-        assert!(world.host(laptop).answers.contains_key(&join), "seed {seed}");
     }
 }

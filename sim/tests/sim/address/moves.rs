@@ -157,3 +157,34 @@ fn on_wan_a_new_address_is_listed_within_45_s_although_the_first_connection_fail
         assert_listed_within(&mut world, &hosts, (host, host), 33);
     }
 }
+
+/// Returns a `wan` host that has just joined, and that no member has pinged yet.
+fn fresh_member(seed: u64) -> (World, Vec<HostId>, HostId) {
+    let (mut world, hosts) = cluster_of(wan(seed), 1);
+    let host = add_stopped_host(&mut world, "server");
+    start_with_seeds(&mut world, host, &hosts[4..]);
+    assert_listed_within(&mut world, &hosts[4..], (host, host), 10);
+    (world, hosts, host)
+}
+
+#[test]
+fn a_host_that_moves_behind_nat_just_after_its_start_becomes_a_guest_at_the_first_suspicion() {
+    for seed in 1..9 {
+        let (mut world, hosts, host) = fresh_member(seed);
+        put_behind_nat(&mut world, host);
+        assert_listed_within(&mut world, &hosts[..1], (host, hosts[0]), 45);
+    }
+}
+
+#[test]
+fn an_outage_just_after_the_start_changes_no_address() {
+    for seed in 1..9 {
+        let (mut world, hosts, host) = fresh_member(seed);
+        world.net.links.partition(&[host], &hosts);
+        world.run_for(secs(15 * seed));
+        world.net.links.heal();
+        let has_moved = |world: &World| world.node(host).address() != world.host(host).addr();
+        assert!(!world.run_until(secs(200), has_moved), "seed {seed}");
+        assert!(all_list_at(&world, &hosts, host, host), "seed {seed}");
+    }
+}
