@@ -187,7 +187,7 @@ impl Serf {
     }
 
     pub fn handle_looked_up(&mut self, now: Time, seeds: Vec<LookedUp>) {
-        self.handle_resolved_seeds(now, seeds);
+        self.handle_resolved_seeds(now, seeds, |_| false);
     }
 
     pub fn acquaint(&mut self, members: &serf::Members) {

@@ -130,7 +130,9 @@ impl Node {
             }
             Input::Keyring { id, result } => serf.handle_keyring(id, &result),
             Input::Seeds(seeds) => serf.handle_seeds(now, seeds),
-            Input::LookedUp(seeds) => serf.handle_resolved_seeds(now, seeds),
+            Input::LookedUp(seeds) => {
+                serf.handle_resolved_seeds(now, seeds, |addr| swim.address().is_own_socket(addr));
+            }
             Input::Discovered(addrs) => serf.handle_discovered(now, &addrs),
             Input::Gateway(limits) => {
                 swim.gateway_mut().open(limits);

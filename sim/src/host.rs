@@ -369,6 +369,9 @@ impl Host {
         if let (Some(addr), Some(site)) = (net.links.inside(self.id), &self.site) {
             config = config.with_inside_address(addr, site.tag());
         }
+        if self.follows_addresses && net.bound(self.id).is_none() {
+            config = config.with_bind_address(SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.config.port)));
+        }
         if !self.keys.is_as_serf {
             config = config.with_key_management();
         }

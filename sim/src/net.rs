@@ -146,6 +146,10 @@ impl Net {
         if let Some(neighbour) = self.links.neighbour_at(from, to) {
             return Some((neighbour, None));
         }
+        if to.ip().is_loopback() && self.host_at(to).is_none() {
+            let is_listening = self.bound(from).is_none() && self.addr(from).port() == to.port();
+            return is_listening.then_some((from, None));
+        }
 
         let gateway = self
             .guest_ports

@@ -31,6 +31,7 @@ pub struct Config {
     replay_window: Option<Duration>,
     nat_mode: NatMode,
     addresses: Addresses,
+    bind_address: Option<SocketAddr>,
     is_draining: bool,
     site: Option<SiteSettings>,
     inside_address: Option<(SocketAddr, String)>,
@@ -96,6 +97,7 @@ impl Config {
             replay_window: None,
             nat_mode: NatMode::Off,
             addresses: Addresses::Static,
+            bind_address: None,
             is_draining: false,
             site: None,
             inside_address: None,
@@ -173,6 +175,14 @@ impl Config {
         self
     }
 
+    /// Names the address to which the sockets are bound. With a wildcard, the member recognises itself at
+    /// loopback addresses. The IPv6 wildcard is taken to accept IPv4 too.
+    #[doc(hidden)]
+    pub fn with_bind_address(mut self, bound: impl Into<Option<SocketAddr>>) -> Config {
+        self.bind_address = bound.into();
+        self
+    }
+
     /// Starts a gateway as draining: guests prefer other gateways until [`Input::GatewayEnds`] clears that.
     pub fn with_draining(mut self, is_draining: bool) -> Config {
         self.is_draining = is_draining;
@@ -226,6 +236,9 @@ impl Config {
             Node::sharing(config, now, self.pool.unwrap_or_default()).map_err(ConfigError::Node)?;
         // `NodeConfig` cannot gain fields, so the node takes these settings as its first inputs.
         node.set_last_run(now, self.last_run);
+        if let Some(bound) = self.bind_address {
+            node.set_bind_address(bound);
+        }
 
         let settings = [
             self.inside_address.map(|(addr, tag)| Input::Inside { addr, tag }),

@@ -480,10 +480,17 @@ impl Serf {
         self.dialer.retry_seeds_now(&mut self.cx, &self.members);
     }
 
-    /// Handles the resolved seed addresses that an [`Effect::LookUp`] has requested.
-    pub(crate) fn handle_resolved_seeds(&mut self, now: Time, seeds: Vec<LookedUp>) {
+    /// Handles the resolved seed addresses that an [`Effect::LookUp`] has requested. `is_own_socket` tells
+    /// whether an address leads to this node.
+    pub(crate) fn handle_resolved_seeds(
+        &mut self,
+        now: Time,
+        seeds: Vec<LookedUp>,
+        is_own_socket: impl Fn(SocketAddr) -> bool,
+    ) {
         self.cx.now = now;
-        self.dialer.handle_looked_up(&mut self.cx, &self.members, seeds);
+        self.dialer
+            .handle_looked_up(&mut self.cx, &self.members, seeds, is_own_socket);
     }
 
     /// Schedules joins to the addresses at which mDNS discovery has found agents.

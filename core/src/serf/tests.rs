@@ -193,7 +193,7 @@ fn a_node_detects_its_own_address_among_its_seeds() {
     };
     for (seeds, is_seed) in [(vec![found(1)], false), (vec![found(1), found(2)], true)] {
         let mut serf = new_node();
-        serf.handle_resolved_seeds(NOW, seeds);
+        serf.handle_resolved_seeds(NOW, seeds, |_| false);
         assert_eq!(serf.is_seed(), is_seed);
     }
 }
@@ -217,7 +217,7 @@ fn a_seed_that_is_removed_during_its_look_up_stays_removed() {
         let mut serf = new_node();
         serf.handle_seeds(NOW, seeds(&all));
         serf.handle_seeds(NOW, seeds(kept));
-        serf.handle_resolved_seeds(NOW, all.map(found).into());
+        serf.handle_resolved_seeds(NOW, all.map(found).into(), |_| false);
         for name in all {
             let is_seed = serf.dialer.has_seed_at(name.parse().unwrap());
             assert_eq!(is_seed, kept.contains(&name), "{name} with {kept:?}");

@@ -166,7 +166,7 @@ impl DriverConfig {
 
     /// Validates the configuration like [`Driver::new`](super::Driver::new), without opening a socket.
     pub fn check(mut self) -> Result<(), Problem> {
-        self.create_endpoint().map(drop)
+        self.create_endpoint(None).map(drop)
     }
 
     /// Creates the state that tracks whether the node has reached another member. Call this before
@@ -183,8 +183,9 @@ impl DriverConfig {
         }
     }
 
-    /// Creates the endpoint, and moves the keyring and the restored state into it.
-    pub(super) fn create_endpoint(&mut self) -> Result<Endpoint, Problem> {
+    /// Creates the endpoint, and moves the keyring and the restored state into it. `bound` is the address of the
+    /// sockets, if they are open.
+    pub(super) fn create_endpoint(&mut self, bound: Option<SocketAddr>) -> Result<Endpoint, Problem> {
         let node = NodeConfig {
             memory: std::mem::take(&mut self.restored.memory),
             left: self.restored.left,
@@ -214,6 +215,7 @@ impl DriverConfig {
             .with_replay_window(self.replay_window)
             .with_nat_mode(self.nat_mode.clone())
             .with_addresses(self.addresses.clone())
+            .with_bind_address(bound)
             .with_draining(self.is_draining)
             .with_site(self.site.clone());
         if let Some((addr, tag)) = self.site_local_address.clone() {

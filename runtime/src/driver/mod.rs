@@ -202,7 +202,7 @@ impl Driver {
             .flatten();
 
         let search = Arc::new(config.new_peer_search());
-        let endpoint = config.create_endpoint()?;
+        let endpoint = config.create_endpoint(Some(bound))?;
         let (address, addresses) = watch::channel(OwnAddress::of(endpoint.node()));
         let (handle, requests, events) = Handle::new(stats.clone(), keys.store(), addresses, search.clone());
         let reports_addresses = matches!(config.addresses, Addresses::Local(_));

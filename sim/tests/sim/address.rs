@@ -5,6 +5,7 @@ mod fallbacks;
 mod former_members;
 mod gateways;
 mod moves;
+mod own_seed;
 mod start;
 
 use std::net::{IpAddr, SocketAddr};
@@ -31,7 +32,7 @@ fn cluster_of(config: WorldConfig, gateways: usize) -> (World, Vec<HostId>) {
     let hosts = world.cluster(5);
     for &gateway in &hosts[..gateways] {
         world.make_gateway(gateway, 16);
-        world.join(gateway, hosts[4]);
+        world.join_without_replay(gateway, hosts[4]);
     }
     world.run_for(secs(20));
     (world, hosts)

@@ -13,6 +13,7 @@ mod link_local;
 mod loopback;
 mod mdns;
 mod moves;
+mod own_seed;
 mod ping;
 mod ping_on_bad_networks;
 mod roaming;

@@ -1,6 +1,6 @@
 //! The dialer, which decides when to join which node, and tracks the joins that users request
 //! (docs/internals/membership.md#dialling). To *dial* a node is to start a push/pull with it. The node is
-//! *alone* while it lists no other live member.
+//! *alone* while it lists no other live member. An *alias* is an address of this node that it does not announce.
 //!
 //! | target | is dialled |
 //! | --- | --- |
@@ -18,11 +18,12 @@
 
 mod errors;
 mod refusals;
+mod seed_joins;
 mod seeds;
 mod targets;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,14 +35,14 @@ pub use refusals::{OTHER_KEY_ADVICE, Refusal};
 
 use super::context::Context;
 use super::members::MemberList;
-use super::types::{Answer, CommandId, Effect, JoinTarget, LookedUp, MemberStatus, Seeds};
+use super::types::{Answer, CommandId, JoinTarget, LookedUp, MemberStatus};
 use super::{Ask, Timer};
 use crate::swim::delegate::{Contact, JoinId};
-use crate::swim::failure::{Cause, Failure};
+use crate::swim::failure::Failure;
 use crate::swim::members::Facts;
 use crate::time::Time;
 use refusals::Refusals;
-use seeds::{SeedSchedule, SeedStep};
+use seeds::SeedSchedule;
 use targets::{Dial, DialStep, KnownNode, MIN_PEERS_TO_SYNC, TargetId, Targets};
 
 /// The shortest time between two warnings that no member of the last run answers.
@@ -77,6 +78,9 @@ pub(super) struct Dialer {
     last_rejoin_warning: Option<Time>,
     /// True if this node is one of its own seeds, as the first node of a cluster is.
     is_seed: bool,
+    /// True once `-retry-join` has skipped an alias of this node among the current seeds. That counts as a seed
+    /// that has answered, so the node keeps running while all others are down.
+    has_skipped_alias: bool,
     /// True if this node has started with members of its last run to rejoin.
     pub is_rejoining: bool,
     /// True once a user's join has failed at some address in a way that a wrong key can cause.
@@ -102,6 +106,7 @@ impl Dialer {
             last_join_id: 0,
             last_rejoin_warning: None,
             is_seed: false,
+            has_skipped_alias: false,
             is_rejoining: false,
             key_may_explain_failed_join: false,
             fast_dial_until: None,
@@ -199,66 +204,6 @@ impl Dialer {
             Some(JoinPurpose::PartitionHealed) | None => false,
         };
         by_user && contacted > 0
-    }
-
-    /// Replaces the configured seeds.
-    pub fn handle_seeds(&mut self, cx: &mut Context, members: &MemberList, seeds: Seeds) {
-        self.seeds.set_seeds(cx.now, seeds);
-        // The next look-up drops the addresses of removed seeds. Without any seed there is no look-up, so
-        // drop them now.
-        if self.seeds.names().is_empty() {
-            self.targets.retain_seeds(&[]);
-        }
-        self.start_due_dials(cx, members);
-    }
-
-    /// Looks up the seeds and dials failed members at once, if this node is alone.
-    pub fn retry_seeds_now(&mut self, cx: &mut Context, members: &MemberList) {
-        if !members.is_in_cluster() {
-            self.seeds.look_up_now(cx.now);
-            self.reconnect(cx, members);
-            self.start_due_dials(cx, members);
-        }
-    }
-
-    /// Handles the resolved addresses of the seeds: attempts `-retry-join`, or dials the seeds that are not
-    /// members.
-    pub fn handle_looked_up(&mut self, cx: &mut Context, members: &MemberList, mut looked_up: Vec<LookedUp>) {
-        let me = cx.facts.socket();
-        // A seed on this node's local network (its site), or this node itself, may be configured by its
-        // site-local address instead of the advertised one.
-        let near = members.names_by_site_local_address(cx);
-        let found = looked_up.iter_mut().filter_map(|seed| seed.found.as_mut().ok());
-        for target in found.flatten() {
-            if near.get(&target.addr).is_some_and(|name| cx.is_me(name)) {
-                target.addr = me;
-            }
-        }
-
-        let mut found = looked_up
-            .iter()
-            .filter_map(|seed| seed.found.as_ref().ok())
-            .flatten();
-        self.is_seed |= found.any(|target| target.addr == me);
-
-        if self.seeds.pending_retry_join().is_some() {
-            self.retry_join(cx, members, looked_up);
-        } else {
-            // The user may have removed a seed while the driver was resolving it.
-            looked_up.retain(|seed| self.seeds.names().contains(&seed.name));
-            let found = looked_up.iter().filter_map(|seed| seed.found.as_ref().ok());
-            let addrs: Vec<SocketAddr> = found.flatten().map(|target| target.addr).collect();
-            // While a name cannot be resolved, its old addresses stay seeds.
-            if looked_up.iter().all(|seed| seed.found.is_ok()) {
-                self.targets.retain_seeds(&addrs);
-            }
-            let mut is_missing = false;
-            for seed in looked_up {
-                is_missing |= self.update_seed(cx, members, &near, seed);
-            }
-            self.seeds.schedule_next_lookup(cx.now, is_missing);
-        }
-        self.start_due_dials(cx, members);
     }
 
     /// Schedules joins to the addresses at which mDNS discovery has found agents.
@@ -380,117 +325,6 @@ impl Dialer {
         if let Some(next) = [next_look, next_dial].into_iter().flatten().min() {
             cx.timers.set_earliest(next, Timer::Dial);
         }
-    }
-
-    /// Asks the driver to resolve the names of the seeds, if that is due. Returns the time of the next
-    /// look-up.
-    fn look_up_seeds(&mut self, cx: &mut Context) -> Option<Time> {
-        match self.seeds.poll(cx.now) {
-            SeedStep::Wait(next) => return next,
-            SeedStep::LookUp | SeedStep::RetryJoinQuietly => {}
-            SeedStep::RetryJoin => {
-                let replay = cx.config.replay;
-                info!(target: "agent", "Joining cluster...(replay: {replay})");
-                info!(target: "agent", "joining: [{}] replay: {replay}", self.seeds.names().join(" "));
-            }
-        }
-        cx.emit(Effect::LookUp(self.seeds.names().to_vec()));
-        None
-    }
-
-    fn retry_join(&mut self, cx: &mut Context, members: &MemberList, looked_up: Vec<LookedUp>) {
-        let me = cx.facts.socket();
-        let found = looked_up.iter().filter_map(|seed| seed.found.as_ref().ok());
-        let addrs = found.flatten().map(|target| target.addr);
-        let (itself, others): (Vec<SocketAddr>, Vec<SocketAddr>) = addrs.partition(|addr| *addr == me);
-        let all_found = looked_up.iter().all(|seed| seed.found.is_ok());
-        if !others.is_empty() {
-            let others = others.into_iter().map(unnamed_contact).collect();
-            self.start_join(cx, JoinPurpose::RetryJoin(looked_up), others, !cx.config.replay);
-        } else if !all_found || itself.is_empty() {
-            let itself = [(me, Failure::new(Cause::Local, "that address is this node itself"))];
-            self.end_retry_join(cx, members, &looked_up, 0, &itself);
-        } else if self.seeds.handle_resolved_to_self(cx.now) {
-            info!(
-                target: "agent",
-                "The retry-join seeds resolve only to this node; checking for others periodically"
-            );
-        }
-    }
-
-    /// Handles the result of an attempt of `-retry-join`.
-    fn end_retry_join(
-        &mut self,
-        cx: &mut Context,
-        members: &MemberList,
-        looked_up: &[LookedUp],
-        contacted: usize,
-        errors: &[(SocketAddr, Failure)],
-    ) {
-        if cx.is_leaving {
-            return;
-        }
-        if contacted > 0 {
-            info!(target: "agent", "joined: {contacted} nodes");
-            info!(target: "agent", "Join completed. Synced with {contacted} initial agents");
-            self.seeds.schedule_next_lookup(cx.now, true);
-            self.start_due_dials(cx, members);
-            return;
-        }
-
-        let reason = list_errors(&join_errors(looked_up, errors));
-        warn!(target: "agent", "error joining: {reason}");
-
-        if members.is_in_cluster() {
-            let others = members.live_count() - 1;
-            info!(
-                target: "agent",
-                "No retry-join seed answers, but this node has found other members ({others}); retrying the seeds \
-                 periodically"
-            );
-            self.seeds.schedule_next_lookup(cx.now, true);
-        } else {
-            let again = self.seeds.handle_failed_attempt(cx.now);
-            cx.emit(Effect::JoinFailed { reason, again });
-        }
-        self.start_due_dials(cx, members);
-    }
-
-    /// Updates the dial targets of one resolved seed. Each of its addresses is a separate target, because
-    /// some may be on the other side of a partition. Returns true if the seed is missing: its name cannot be
-    /// resolved, or one of its addresses is not a member's. `near` maps site-local addresses to member names.
-    fn update_seed(
-        &mut self,
-        cx: &Context,
-        members: &MemberList,
-        near: &BTreeMap<SocketAddr, Arc<str>>,
-        seed: LookedUp,
-    ) -> bool {
-        let LookedUp { name, found } = seed;
-        let found = match found {
-            Ok(found) => found,
-            Err(reason) => {
-                debug!(target: "agent", "Failed to resolve {name}: {reason}");
-                return true;
-            }
-        };
-
-        // A seed given as a host name accepts any node. One given as an address accepts only the member last
-        // seen there.
-        let is_address = name.parse::<SocketAddr>().is_ok() || name.parse::<IpAddr>().is_ok();
-        let me = cx.facts.socket();
-
-        let mut is_missing = false;
-        for addr in found
-            .into_iter()
-            .map(|target| target.addr)
-            .filter(|addr| *addr != me)
-        {
-            let member = members.live_or_failed_at(addr).or(near.get(&addr)).cloned();
-            is_missing |= member.is_none();
-            self.targets.update_seed(cx.now, &name, addr, member, is_address);
-        }
-        is_missing
     }
 
     fn start_dial(&mut self, cx: &mut Context, members: &MemberList, dial: Dial) {

@@ -5,11 +5,13 @@ mod seeds_and_discovery;
 
 use super::*;
 use crate::envelope::Mismatch;
+use crate::serf::Seeds;
 use crate::serf::memory::{MemberRecord, Memory};
 use crate::serf::tags::INSIDE;
 use crate::serf::testing::{START, TestNode, addr_of, facts_at, facts_of, facts_with_tags, millis, secs};
 use crate::serf::{NodeConfig, RetryJoin};
 use crate::swim::delegate::Delegate;
+use crate::swim::failure::Cause;
 use crate::swim::queue::Token;
 use crate::wire::{EventFlags, PushPullState, SerfMessage};
 
@@ -88,7 +90,8 @@ fn resolve(node: &mut TestNode, seeds: &[(&str, &[&str])]) {
             _ => Ok(targets(members)),
         },
     });
-    node.serf.handle_resolved_seeds(node.now, looked_up.collect());
+    node.serf
+        .handle_resolved_seeds(node.now, looked_up.collect(), |addr| addr == addr_of("me"));
 }
 
 fn set_seeds(node: &mut TestNode, names: &[&str]) {

@@ -33,11 +33,11 @@ use std::time::Duration;
 
 use tracing::info;
 
+use super::Ask;
 use super::context::Context;
 use super::lamport::LamportClock;
 use super::memory::MemberRecord;
 use super::types::{Event, MemberEventKind};
-use super::{Ask, Timer};
 use crate::names::{Id, NameTable, Named};
 use crate::serf::types::{Member, MemberStatus, Tags};
 use crate::serf::{limits, tags};
@@ -386,11 +386,8 @@ impl MemberList {
     /// Records a completed push/pull. The first one starts the timer after which the members of the last run
     /// that have not reappeared are listed as failed or left.
     pub fn mark_push_pull_completed(&mut self, cx: &mut Context) {
-        if !std::mem::replace(&mut self.has_completed_push_pull, true) && !self.alive_in_last_run.is_empty() {
-            cx.set_timer(
-                cx.config.profile.serf.reconnect_interval,
-                Timer::ExpireMissingMembers,
-            );
+        if !std::mem::replace(&mut self.has_completed_push_pull, true) {
+            self.schedule_expiry_of_missing_members(cx);
         }
     }
 

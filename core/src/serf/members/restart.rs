@@ -11,6 +11,7 @@ use tracing::warn;
 use super::{MemberEntry, MemberId, MemberList};
 use crate::bounds::MAX_MEMBERS;
 use crate::serf::Ask;
+use crate::serf::Timer;
 use crate::serf::context::Context;
 use crate::serf::memory::MemberRecord;
 use crate::serf::types::{Member, MemberEventKind, MemberStatus};
@@ -95,6 +96,14 @@ impl MemberList {
     /// Returns true if the last run had other live members, and this run has not completed a push/pull yet.
     pub fn awaits_first_peer(&self) -> bool {
         !self.has_completed_push_pull && !self.alive_in_last_run.is_empty()
+    }
+
+    /// Gives the members of the last run one reconnect interval to reappear.
+    pub fn schedule_expiry_of_missing_members(&self, cx: &mut Context) {
+        if !self.alive_in_last_run.is_empty() {
+            let wait = cx.config.profile.serf.reconnect_interval;
+            cx.set_timer(wait, Timer::ExpireMissingMembers);
+        }
     }
 
     /// Lists the members of the last run that have not reappeared as failed or left. Their events are emitted

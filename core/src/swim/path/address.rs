@@ -279,6 +279,10 @@ impl AddressSelector {
         self.policy != AddressPolicy::Static
     }
 
+    pub(crate) fn set_bind_address(&mut self, bound: SocketAddr) {
+        self.candidates.set_bind_address(bound);
+    }
+
     /// Returns true if this node's own sockets are at this address.
     pub fn is_own_socket(&self, addr: SocketAddr) -> bool {
         self.candidates.is_own_socket(addr)

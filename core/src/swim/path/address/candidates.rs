@@ -37,6 +37,8 @@ pub struct Candidates {
     /// The address to which the sockets are bound, if they are confined to one interface. Then
     /// `host_addresses` has only that address.
     bound_ip: Option<IpAddr>,
+    /// The address to which the sockets are bound, if it is a wildcard.
+    wildcard: Option<SocketAddr>,
     /// The peer whose route decides which address is the routed one.
     route_target: Option<SocketAddr>,
     is_encrypted: bool,
@@ -221,8 +223,20 @@ impl Candidates {
         self.host_addresses().len() > 1
     }
 
+    pub fn set_bind_address(&mut self, bound: SocketAddr) {
+        self.wildcard = bound.ip().is_unspecified().then_some(bound);
+    }
+
     /// Returns true if this node's own sockets are at this address.
     pub fn is_own_socket(&self, addr: SocketAddr) -> bool {
+        let ip = addr.ip().to_canonical();
+        // Without a wildcard, another agent may have the same port at another loopback address.
+        if let Some(wildcard) = self.wildcard
+            && ip.is_loopback()
+            && addr.port() == wildcard.port()
+        {
+            return ip.is_ipv4() || wildcard.is_ipv6();
+        }
         self.is_on_host(addr) && self.chosen.is_some_and(|(_, port)| port == addr.port())
     }
 

@@ -220,3 +220,24 @@ fn the_route_does_not_override_the_chosen_address_before_any_address_has_worked(
     let candidates = after("10.0.0.1", "a=10.0.0.1*, b=10.2.0.1* c=10.3.0.1, choose 10.3.0.1");
     assert_eq!(candidates.better_address(), None);
 }
+
+#[test]
+fn loopback_addresses_at_the_bound_port_are_own_sockets_only_with_a_wildcard() {
+    for (bound, addr, is_own) in [
+        ("0.0.0.0:7946", "127.0.1.1:7946", true),
+        ("0.0.0.0:7946", "127.0.1.1:7947", false),
+        ("0.0.0.0:7946", "10.9.9.9:7946", false),
+        ("0.0.0.0:7946", "[::1]:7946", false),
+        ("[::]:7946", "[::1]:7946", true),
+        ("[::]:7946", "127.0.1.1:7946", true),
+        ("127.0.0.1:7946", "127.0.1.1:7946", false),
+    ] {
+        let mut candidates = Candidates::default();
+        candidates.set_bind_address(bound.parse().unwrap());
+        assert_eq!(
+            candidates.is_own_socket(addr.parse().unwrap()),
+            is_own,
+            "{bound} {addr}"
+        );
+    }
+}
