@@ -514,6 +514,7 @@ impl Serf {
             predecessors,
             is_full_state: Ranges::of(state) == Ranges::default(),
             lists_me: has_failed_there || remote.status_ltimes.iter().any(|(name, _)| self.cx.is_me(name)),
+            is_lone_member: ignore_old && self.is_from_lone_member(&remote),
             events_age: (age > 0).then(|| Duration::from_millis(age)),
             catch_up_ltime: (behind > 0).then_some(behind),
             ignore_old,
@@ -535,6 +536,14 @@ impl Serf {
             self.members.reset_own_join_time(&self.cx);
         }
         self.dialer.fast_dial_until = self.events.up_to_date_peer_deadline(now);
+    }
+
+    /// Returns true if this state lists no live member besides those that a user is joining again.
+    fn is_from_lone_member(&self, state: &PushPullState<'_>) -> bool {
+        let names = state.status_ltimes.iter().map(|(name, _)| *name);
+        let is_target = |name: &str| self.dialer.is_known_join_target(name);
+        let is_alive = |name: &&str| self.members.status_of(name) == Some(MemberStatus::Alive);
+        names.clone().any(is_target) && names.filter(is_alive).all(is_target)
     }
 
     /// Returns true if the peer has assigned jobs without this node, because it lists this node as failed or

@@ -326,7 +326,8 @@ impl Serf {
         if !ignore_old {
             self.events.enable_replay();
         }
-        self.dialer.join(&mut self.cx, id, targets, ignore_old);
+        self.dialer
+            .join(&mut self.cx, &self.members, id, targets, ignore_old);
     }
 
     /// Starts a graceful leave; this node no longer refutes leave intents about itself. Returns true if

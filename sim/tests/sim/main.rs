@@ -36,6 +36,7 @@ mod reconnection;
 mod refused_connections;
 mod rejoin_without_seeds;
 mod repair;
+mod repeated_joins;
 mod replay;
 mod restarts;
 mod rotation;

@@ -84,6 +84,8 @@ pub(in crate::serf) struct PeerState<'a> {
     pub is_full_state: bool,
     /// True if the peer lists this node, even as failed.
     pub lists_me: bool,
+    /// True if the peer is a member of this node's cluster, and has reached no other host, as after a restart.
+    pub is_lone_member: bool,
     /// A lower bound for the age of the first event in the peer's cluster. Serf and older versions do not
     /// send it.
     pub events_age: Option<Duration>,
@@ -284,7 +286,8 @@ impl LastCluster {
         // If the peer sends no age, a new node cannot tell whether the events predate its own membership.
         let may_be_older =
             matches!(self.newcomer, NewcomerState::AmongNewNodes(_)) && peer.events_age.is_none();
-        (self.has_joined && peer.lists_me && !may_be_older) || self.has_just_rejoined(cx)
+        let is_same_cluster = peer.lists_me || peer.is_lone_member && peer.is_full_state;
+        (self.has_joined && is_same_cluster && !may_be_older) || self.has_just_rejoined(cx)
     }
 
     fn has_just_rejoined(&self, cx: &Context) -> bool {

@@ -56,7 +56,11 @@ const MAX_FAST_DIALS: usize = 8;
 #[derive(Debug)]
 enum JoinPurpose {
     /// A user has given the command.
-    Command(CommandId),
+    Command {
+        id: CommandId,
+        /// The live or failed members that were listed at the targets' addresses.
+        known_targets: Vec<Arc<str>>,
+    },
     /// An automatic join that [`Targets`] has scheduled.
     Dial(Dial),
     /// An attempt of `-retry-join`, with the resolved addresses of its seeds.
@@ -135,17 +139,42 @@ impl Dialer {
     }
 
     /// Joins these nodes for a user. The command is answered once each node has answered or failed.
-    pub fn join(&mut self, cx: &mut Context, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
+    pub fn join(
+        &mut self,
+        cx: &mut Context,
+        members: &MemberList,
+        id: CommandId,
+        targets: Vec<JoinTarget>,
+        ignore_old: bool,
+    ) {
         if cx.is_leaving {
             let reason = "Serf can't Join after Leave or Shutdown".to_owned();
             cx.answer_command(id, Answer::Failed(reason));
             return;
         }
+
+        let known_targets = targets
+            .iter()
+            .filter_map(|target| members.live_or_failed_at(target.addr).cloned())
+            .collect();
         let targets = targets
             .into_iter()
             .map(|target| unnamed_contact(target.addr))
             .collect();
-        self.start_join(cx, JoinPurpose::Command(id), targets, ignore_old);
+        self.start_join(
+            cx,
+            JoinPurpose::Command { id, known_targets },
+            targets,
+            ignore_old,
+        );
+    }
+
+    /// Returns true if a user is joining this node, which was a live or failed member before that.
+    pub fn is_known_join_target(&self, name: &str) -> bool {
+        self.joins.values().any(|purpose| match purpose {
+            JoinPurpose::Command { known_targets, .. } => known_targets.iter().any(|known| **known == *name),
+            _ => false,
+        })
     }
 
     /// Starts a join. With `ignore_old`, user events from before the join are ignored.
@@ -179,12 +208,12 @@ impl Dialer {
         let purpose = self.joins.remove(&id);
         // A user may join the wrong cluster by accident. The errors of such a join say nothing about this
         // node's own cluster.
-        if !matches!(purpose, Some(JoinPurpose::Command(_))) {
+        if !matches!(purpose, Some(JoinPurpose::Command { .. })) {
             self.refusals.record_join_result(cx, members, contacted, &errors);
         }
 
         let by_user = match purpose {
-            Some(JoinPurpose::Command(id)) => {
+            Some(JoinPurpose::Command { id, .. }) => {
                 self.key_may_explain_failed_join |=
                     errors.iter().any(|(_, failure)| failure.may_be_due_to_key());
                 let errors = errors.into_iter();
