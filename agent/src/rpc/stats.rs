@@ -54,5 +54,6 @@ pub const HELD_BACK: Stat = stat(ENCRYPTION, "held_back");
 pub const HOST_KEY: Stat = stat(ENCRYPTION, "host_key");
 pub const KEY_WARNING: Stat = stat(ENCRYPTION, "key_warning");
 pub const RESTARTING: Stat = stat(ENCRYPTION, "restarting");
+pub const KEY_REFUSED_BY: Stat = stat(ENCRYPTION, "key_refused_by");
 pub const MISSED_KEY: Stat = stat(ENCRYPTION, "missed_key");
 pub const MISSED_KEY_AT: Stat = stat(ENCRYPTION, "missed_key_at");

@@ -114,6 +114,14 @@ impl Node {
         stats.isolated || stats.members.saturating_sub(stats.failed + stats.left) <= missing.max(1)
     }
 
+    /// The name of a node that refuses this node's key, if this node has [lost its cluster](Node::has_lost_cluster).
+    /// Unlike [`Node::refusal`], this includes hosts that are locked out together.
+    #[doc(hidden)]
+    pub fn key_refused_by(&self) -> Option<&str> {
+        let name = self.serf.key_refused_by()?;
+        self.has_lost_cluster().then_some(name)
+    }
+
     /// Sends a query of a key rotation directly to one member.
     pub(crate) fn send_rotation_query(
         &mut self,

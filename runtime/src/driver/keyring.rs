@@ -4,6 +4,7 @@
 //! A *manual* key change (`-here`) applies to this agent only. An *exclusive* rotation locks a host out, by
 //! encrypting the new key for each of the other hosts. See the [driver](super) for job and held-back key.
 
+mod locked_out;
 #[cfg(test)]
 mod restart_tests;
 mod store;
@@ -219,6 +220,12 @@ impl Driver {
             let _ = reply.send(keys.and(Err(NO_STORAGE_ERROR.to_owned())));
             return;
         }
+        if let Some(ring) = self.endpoint.keyring()
+            && let Err(error) = locked_out::check_change(self.endpoint.node(), ring, &change)
+        {
+            let _ = reply.send(Err(error.to_string()));
+            return;
+        }
 
         self.keys.last_change_id += 1;
         let id = self.keys.last_change_id;
@@ -229,7 +236,7 @@ impl Driver {
 
 /// The error for a local key change on an agent that cannot save it, so that a restart would undo it.
 const NO_STORAGE_ERROR: &str = "-here requires a snapshot or a keyring file, and this agent has neither: configure \
-    the new key and restart the agent instead";
+    the new key and restart the agent instead, with -replay if it has missed events";
 
 fn describe_keys(ring: Option<&Keyring>) -> LocalKeysResult {
     let ring =

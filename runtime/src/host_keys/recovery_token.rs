@@ -343,7 +343,8 @@ async fn install(
 }
 
 const NEW_TOKEN_ADVICE: &str = "Get a new token with 'fyrd keys token NAME' on a long-standing member, or install the \
-    key directly: 'fyrd keys export' on a host that took part in the rotation shows it";
+    key directly: 'fyrd keys export' on a host that took part in the rotation shows it. Pipe it to \
+    'fyrd keys install -here', then run 'fyrd keys use -here' and 'fyrd keys remove -here'";
 
 #[cfg(test)]
 mod tests {

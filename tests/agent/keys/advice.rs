@@ -106,35 +106,76 @@ fn a_failed_start_after_a_rotation_mentions_keys_only_if_they_can_be_the_cause()
     }
 }
 
-/// In a pair, each host is alone and sees a different key, so `export` must work on such a host.
 #[test]
-fn the_advice_brings_back_a_host_that_missed_a_rotation() {
-    let [a, mut b] = ["a", "b"].map(|name| {
-        let builder = AgentBuilder::new(Kind::Fyrd, name).with_file("key", KEY_32);
-        builder
-            .args(["-encrypt-file=key", "-snapshot=snapshot", "-rejoin"])
-            .start()
-    });
+fn an_agent_that_cannot_start_or_store_keys_is_told_to_restart_with_replay() {
+    let a = agent("a", KEY_32).start();
+    let exit = agent("b", KEY_16)
+        .join(&a)
+        .try_start()
+        .expect_err("a failed start");
+    for text in [exit.output, a.cli(&["keys", "use", "-here"]).stdout] {
+        assert!(
+            text.contains("-replay") && !text.contains("install -here"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn the_advised_join_after_a_leave_delivers_only_the_missed_events() {
+    let a = agent("a", KEY_32).start();
+    let mut b = agent("b", KEY_32).arg("-snapshot=snapshot").start();
     b.cli(&["join", &a.address()]).success();
     wait_all_alive(&[&a, &b]);
+    a.cli(&["event", "-coalesce=false", "handled"]).success();
+    b.wait_for_log("user-event: handled");
     b.signal("INT");
     b.wait_for_exit();
-    a.cli(&["force-leave", "b"]).success();
-    a.cli(&["keys", "rotate"]).success();
+    a.cli(&["event", "-coalesce=false", "missed"]).success();
 
     b.restart();
-    b.wait_for_log(EXPORT_ADVICE);
     let warning = b.cli(&["members"]).stderr;
-    assert!(
-        warning.contains(EXPORT_ADVICE) && warning.ends_with("restart that agent\n"),
-        "{warning}"
-    );
+    assert!(warning.contains("'fyrd join -replay ADDRESS'"), "{warning}");
+    b.cli(&["join", "-replay", &a.address()]).success();
+    b.wait_for_log("user-event: missed");
+    assert_eq!(b.log_count("user-event: handled"), 1);
+}
 
-    b.write("key", &a.cli(&["keys", "export"]).success());
+#[test]
+fn only_a_removal_that_members_have_missed_says_to_repeat_it() {
+    let a = agent("a", KEY_32).start();
+    let mut b = agent("b", KEY_32).join(&a).start();
+    wait_all_alive(&[&a, &b]);
+    let says_to_repeat = |args: &[&str]| {
+        let output = a.cli(&[&["keys", "-force"], args].concat());
+        output.stderr.contains("Repeat this command after they return")
+    };
+    assert!(!says_to_repeat(&["remove", KEY_16]));
+
     b.signal("INT");
     b.wait_for_exit();
-    b.restart();
-    wait_all_alive(&[&a, &b]);
+    assert!(says_to_repeat(&["remove", KEY_16]));
+    assert!(says_to_repeat(&["-remove", KEY_16]));
+    assert!(!says_to_repeat(&["use", KEY_32]));
+    assert!(!says_to_repeat(&["-use", KEY_32]));
+}
+
+#[test]
+fn an_unused_stored_keyring_is_blamed_on_its_key_only_without_a_keyring_file() {
+    for (flag, reason) in [
+        ("-keyring-file=key", "the keyring file takes precedence"),
+        ("-encrypt-file=key", "it was stored under the key"),
+    ] {
+        let mut a = agent("a", KEY_32).arg("-snapshot=snapshot").start();
+        a.cli(&["keys", "rotate"]).success();
+        a.kill();
+
+        a.write("key", KEY_16);
+        a.set_args(vec![flag.to_owned(), "-snapshot=snapshot".to_owned()]);
+        a.restart();
+        a.wait_for_log("is not used, because");
+        assert_eq!(a.log_count(reason), 1, "{}", a.log());
+    }
 }
 
 #[test]

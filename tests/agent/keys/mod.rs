@@ -7,6 +7,7 @@ mod encryption;
 pub mod host_keys;
 pub mod interrupted_rotations;
 mod key_files;
+mod locked_out;
 mod missed_switch;
 mod offline;
 pub mod recovery_tokens;

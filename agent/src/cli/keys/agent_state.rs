@@ -30,6 +30,11 @@ pub(super) async fn has_host_keys(client: &mut Client) -> bool {
     matches!(read_stat(client, stats::HOST_KEY).await, Ok(Some(_)))
 }
 
+/// True if the agent has lost its cluster, and members refuse its key.
+pub(super) async fn is_locked_out(client: &mut Client) -> bool {
+    matches!(read_stat(client, stats::KEY_REFUSED_BY).await, Ok(Some(_)))
+}
+
 /// Sends a read-only `rotate` request, such as `Grants` or `Inspect`. The response is empty if the agent has
 /// no host keys, or is too old to support the request.
 pub(super) async fn query_rotation_state(

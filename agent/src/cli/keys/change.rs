@@ -8,7 +8,7 @@ use super::messages::{INSTALL_MESSAGES, REMOVE_MESSAGES, USE_MESSAGES};
 use super::request::{self, run_on_all_members};
 use super::rotate::{offline, withdraw};
 use super::survey::Survey;
-use super::{lockout_checks, lockout_warnings, missed_switch, progress, rejoin_wait, unsaved};
+use super::{agent_state, lockout_checks, lockout_warnings, missed_switch, progress, rejoin_wait, unsaved};
 use crate::cli::flags::Flags;
 use crate::cli::output::table;
 use crate::cli::{Failure, Terminal, rpc};
@@ -91,7 +91,7 @@ pub(super) async fn change_keys(
     if verb == KeyChange::Install {
         lockout_warnings::warn_of_missed_install(terminal, client).await;
     } else {
-        lockout_warnings::warn_of_lockout(terminal, client, &response).await;
+        lockout_warnings::warn_of_lockout(terminal, client, &response, messages).await;
     }
     print_absent_members(terminal, client)
         .await
@@ -111,7 +111,7 @@ pub(super) async fn refuse_lockout(
     survey: &Survey,
 ) -> Result<(), Failure> {
     let silent = lockout_warnings::find_silent_members(terminal, client, survey).await;
-    let (objections, advice, failure) = match verb {
+    let (objections, mut advice, failure) = match verb {
         KeyChange::Use => (
             lockout_checks::lockout_risks_of_use(key, survey, &silent),
             lockout_checks::use_refused_message(key),
@@ -140,8 +140,10 @@ pub(super) async fn refuse_lockout(
     } else if !silent.is_empty() {
         terminal.help(progress::PING_ADVICE);
     }
-    // If all members have answered, the only objection is that some of them lack a key.
-    if survey.is_confirmed_by_all() {
+    if agent_state::is_locked_out(client).await {
+        advice = lockout_checks::locked_out_message(verb, key);
+    } else if survey.is_confirmed_by_all() {
+        // All members have answered, so the only objection is that some of them lack a key.
         terminal.help("A host may have joined after the new key was installed: repeat 'keys install'.\n");
     }
 

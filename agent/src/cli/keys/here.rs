@@ -1,5 +1,6 @@
 //! `keys install|use|remove|list -here`: changes the keys of the local agent only. This lets an operator give
-//! the cluster a new key that an attacker with the old key never sees.
+//! the cluster a new key that an attacker with the old key never sees, or bring back a host that has missed a
+//! rotation.
 //!
 //! `install -here` accepts a recovery token in place of a key.
 //!
@@ -43,8 +44,8 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let help = match request.change.as_str() {
         "install" => {
-            "The key was installed on this host only. Once all hosts have it, run on each: fyrd keys use \
-                 -here\n"
+            "The key was installed on this host only. The next step is 'fyrd keys use -here'. If the key is new \
+             to the cluster, first install it on all other hosts.\n"
         }
         "open" => "This host has the new key and will rejoin the cluster automatically.\n",
         _ => "",
@@ -57,11 +58,13 @@ pub(super) async fn run(
         .map_err(rpc::failed("Error changing keys"))?;
 
     print_keyring(terminal, &keys);
-    let is_repeated = is_install_or_use && keys.iter().all(|key| !key.held_back);
+    let is_unfinished = keys.iter().any(|key| key.held_back);
+    let is_repeated = is_install_or_use && !is_unfinished;
     terminal.help(if is_repeated { ALREADY_DONE_MESSAGE } else { help });
 
     // The keys have changed already, so an error of this request does not fail the command.
-    if let Ok(Some(warning)) = agent_state::read_stat(client, stats::KEY_WARNING).await {
+    // The warning advises a restart with the primary key, so it has to wait for the last step.
+    if !is_unfinished && let Ok(Some(warning)) = agent_state::read_stat(client, stats::KEY_WARNING).await {
         terminal.help(&format!("Warning: {warning}.\n"));
     }
     super::hosts::print_revocations(terminal, client).await;

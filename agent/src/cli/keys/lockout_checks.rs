@@ -5,8 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_keys::Key;
 
+use super::action::KeyChange;
 use super::survey::{ListedKey, Survey, display_name};
 
 /// The reasons why making `key` the primary key could lock a member out, as table rows. Empty if it is safe,
@@ -109,6 +111,19 @@ pub(super) fn use_refused_message(key: &Key) -> String {
     format!(
         "cannot confirm that every member has {}; a member without it would be locked out. {MISSING_MEMBERS_ADVICE}, or pass \
          -force to use the key anyway",
+        display_name(key)
+    )
+}
+
+/// Replaces both messages above on a host that is locked out itself, because its missing members may be healthy.
+pub(super) fn locked_out_message(verb: KeyChange, key: &Key) -> String {
+    let message = format!("other members refuse this host's key. {OTHER_KEY_ADVICE}");
+    if verb != KeyChange::Use {
+        return message;
+    }
+    // `install -here` refuses a key that the host has already.
+    format!(
+        "{message}. If {} is the current key, this host has it already: pass -force instead",
         display_name(key)
     )
 }

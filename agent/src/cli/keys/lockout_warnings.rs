@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use super::agent_state::has_host_keys;
+use super::agent_state::{has_host_keys, is_locked_out};
+use super::messages::OperationMessages;
 use super::names::join_names;
 use super::progress::PING_ADVICE;
 use super::survey::{Survey, all_known_members, is_absent};
@@ -15,12 +16,12 @@ use crate::go::printable::word;
 use crate::rpc::client::Client;
 use crate::rpc::types::{KeyResponse, Member};
 
-const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key, run 'fyrd keys token NAME' here and pass the token to \
-     'fyrd keys install -here' on that host. If it runs Serf or has no host key, give it the current key or \
-     keyring file and restart it.";
+const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key, run 'fyrd keys token NAME' here \
+     and pass the token to 'fyrd keys install -here' on that host. If it has no host key,";
 
-const RESTORE_MANUALLY_ADVICE: &str = "To restore a member that missed the key, configure the current key on \
-     that host and restart its agent. 'fyrd keys export' on a host that took part in the rotation shows the key.";
+const RESTORE_WITH_KEY_ADVICE: &str = "run 'fyrd keys export' on a host that took part in the rotation. On the \
+     member, with its agent running, pipe that key to 'fyrd keys install -here', then run 'fyrd keys use -here' \
+     and 'fyrd keys remove -here'. Serf needs a restart with the key and -replay instead.";
 
 /// Warns on stderr about the members that have left, except those in `reported`. Adds the new names to
 /// `reported`.
@@ -47,12 +48,16 @@ pub(super) async fn warn_of_missed_install(terminal: &mut Terminal<'_>, client: 
     warnings.extend(left_members_warning(&members_that_left(&members)));
     warnings.extend(absent_members_warning(&members));
 
-    if !warnings.is_empty() {
-        terminal.help(&format!(
-            "{} Before 'keys use', start any host that must return, and repeat 'keys install'.\n",
-            warnings.join(" ")
-        ));
+    if warnings.is_empty() {
+        return;
     }
+    // From a locked-out host, an install reaches only hosts with the old key, which may have been excluded.
+    if !is_locked_out(client).await {
+        warnings.push(
+            "Before 'keys use', start any host that must return, and repeat 'keys install'.".to_owned(),
+        );
+    }
+    terminal.help(&format!("{}\n", warnings.join(" ")));
 }
 
 fn members_that_left(members: &[Member]) -> BTreeSet<String> {
@@ -63,11 +68,11 @@ fn members_that_left(members: &[Member]) -> BTreeSet<String> {
         .collect()
 }
 
-async fn restore_advice(client: &mut Client) -> &'static str {
+async fn restore_advice(client: &mut Client) -> String {
     if has_host_keys(client).await {
-        RESTORE_WITH_TOKEN_ADVICE
+        format!("{RESTORE_WITH_TOKEN_ADVICE} {RESTORE_WITH_KEY_ADVICE}")
     } else {
-        RESTORE_MANUALLY_ADVICE
+        format!("To restore a member that missed the key, {RESTORE_WITH_KEY_ADVICE}")
     }
 }
 
@@ -77,11 +82,15 @@ pub(super) async fn warn_of_lockout(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     response: &KeyResponse,
+    messages: &OperationMessages,
 ) {
     // The keys are changed already, so an error of this request is ignored.
     let members = all_known_members(client).await.unwrap_or_default();
     let silent = find_silent_members(terminal, client, &Survey::from_counts(response, &members)).await;
-    if let Some(text) = lockout_warning(&members, &silent) {
+    if let Some(mut text) = lockout_warning(&members, &silent) {
+        if let Some(advice) = messages.if_missed {
+            text = format!("{text} {advice}");
+        }
         terminal.help(&format!("{text} {}\n", restore_advice(client).await));
     }
     if !silent.is_empty() {

@@ -6,28 +6,34 @@ pub(super) struct OperationMessages {
     pub start: &'static str,
     pub success: &'static str,
     pub failure: &'static str,
+    /// Advice on stderr after the names of the members that have missed the operation. Serf has none.
+    pub if_missed: Option<&'static str>,
 }
 
 pub(super) const INSTALL_MESSAGES: OperationMessages = OperationMessages {
     start: "Installing key on all members...",
     success: "Successfully installed key!",
     failure: "Error installing key",
+    if_missed: None,
 };
 
 pub(super) const USE_MESSAGES: OperationMessages = OperationMessages {
     start: "Changing primary key on all members...",
     success: "Successfully changed primary key!",
     failure: "Error changing primary key",
+    if_missed: None,
 };
 
 pub(super) const REMOVE_MESSAGES: OperationMessages = OperationMessages {
     start: "Removing key on all members...",
     success: "Successfully removed key!",
     failure: "Error removing key",
+    if_missed: Some("Repeat this command after they return, or they keep the removed key."),
 };
 
 pub(super) const LIST_MESSAGES: OperationMessages = OperationMessages {
     start: "Asking all members for installed keys...",
     success: "Keys gathered, listing cluster keys...",
     failure: "Failed to gather member keys",
+    if_missed: None,
 };

@@ -60,7 +60,7 @@ pub(super) async fn run_or_show_partial_keys(
 
     // If some members have changed their keys and others did not answer, the latter may be locked out.
     if can_lock_out && response.num_resp > response.num_err && response.num_resp < response.num_nodes {
-        lockout_warnings::warn_of_lockout(terminal, client, &response).await;
+        lockout_warnings::warn_of_lockout(terminal, client, &response, messages).await;
     } else {
         lockout_warnings::warn_if_unanswered(terminal, client, &response).await;
     }

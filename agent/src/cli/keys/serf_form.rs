@@ -75,7 +75,7 @@ pub(super) async fn run_serf_form(
         lockout_warnings::warn_of_missed_install(terminal, client).await;
     }
     if can_lock_out {
-        lockout_warnings::warn_of_lockout(terminal, client, &response).await;
+        lockout_warnings::warn_of_lockout(terminal, client, &response, messages).await;
         unsaved::warn_if_not_persisted(terminal, client).await;
     }
     print_keys(terminal, &response);
@@ -175,7 +175,7 @@ async fn fail_if_silent_members_were_skipped(
         return Ok(());
     }
 
-    lockout_warnings::warn_of_lockout(terminal, client, switch).await;
+    lockout_warnings::warn_of_lockout(terminal, client, switch, &USE_MESSAGES).await;
     terminal.line("");
     Err(Failure::error(format!(
         "{}: {}/{asked} nodes reported success",

@@ -41,6 +41,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
             node.stats(),
             Some(node.reachability()),
             node.missed_primary_key_change(),
+            node.key_refused_by().map(str::to_owned),
         );
         let states = (restarting_members(node), node.is_overloaded(clock::now()));
         (own, node.tags().clone(), groups, states)
@@ -56,7 +57,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
 
     let (outlook, (own, tags, (gateway, site_links, early_events), states)) = read.unwrap_or_default();
     let (restarting, is_overloaded) = states;
-    let (stats, reachability, missed) = own;
+    let (stats, reachability, missed, refused_by) = own;
     let keys = keys.unwrap_or_default();
     let is_encrypted = keys.is_some() && encryption_step_warning_for_keys(keys).is_none();
 
@@ -74,7 +75,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
 
     let status = driver.key_store().status().await;
     let encryption = match keys {
-        Some(keys) => keyring_group(agent, keys, status, missed, held, restarting),
+        Some(keys) => keyring_group(agent, keys, status, missed, refused_by, held, restarting),
         None => Group::from_iter(
             status
                 .security_warning
@@ -148,6 +149,7 @@ fn keyring_group(
     keys: KeySummary,
     status: KeyStoreStatus,
     missed: Option<MissedPrimaryKeyChange>,
+    refused_by: Option<String>,
     held: String,
     restarting: Option<String>,
 ) -> Group {
@@ -169,6 +171,7 @@ fn keyring_group(
         (stats::KEY_WARNING.key, status.security_warning),
         (stats::RESTARTING.key, restarting),
         (stats::HOST_KEY.key, host_key),
+        (stats::KEY_REFUSED_BY.key, refused_by),
         (stats::MISSED_KEY.key, missed_key.map(|key| key.to_string())),
         (stats::MISSED_KEY_AT.key, missed_at.map(|at| at.to_string())),
         ("rpc_warning", agent.rpc_warning.clone()),

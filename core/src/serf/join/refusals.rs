@@ -27,8 +27,10 @@ const REFUSAL_LIFETIME_INTERVALS: u32 = 24;
 const MAX_REFUSALS: usize = 64;
 
 /// What to do about a different key. Both sides see the same mismatch, so this does not say which has the old key.
+/// It avoids a restart, which loses the events that the host has sent meanwhile, and uses no shell's syntax.
 pub const OTHER_KEY_ADVICE: &str = "If the key was rotated, get the current key with 'fyrd keys export' on a \
-    host that took part in the rotation, configure it on the host that lacks it, and restart that agent";
+    host that took part in the rotation. On the host that lacks it, keep the agent running, pipe the key to \
+    'fyrd keys install -here', then run 'fyrd keys use -here' and 'fyrd keys remove -here'";
 
 /// A node that answered this node but cannot be joined.
 #[derive(Clone, Debug, PartialEq, Eq)]

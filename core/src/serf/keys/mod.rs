@@ -18,6 +18,7 @@ use super::Serf;
 use super::keyring::{KeyOp, KeyRestriction, KeyringResult, MissedPrimaryKeyChange};
 use super::responses::OpenQuery;
 use super::types::{KeyringId, NoAnswer, QueryKey};
+use crate::envelope::Mismatch;
 use crate::time::Time;
 use crate::wire::rotation::Claim;
 
@@ -53,6 +54,12 @@ impl Serf {
 
     pub(crate) fn key_restriction(&self) -> KeyRestriction {
         self.cx.key_restriction
+    }
+
+    /// The name of a node that this node cannot join because their keys differ.
+    pub(crate) fn key_refused_by(&self) -> Option<&str> {
+        let refusal = self.dialer.refusal()?;
+        (refusal.mismatch == Mismatch::OtherKey).then_some(&refusal.name)
     }
 
     pub(crate) fn missed_primary_key_change(&self) -> Option<MissedPrimaryKeyChange> {

@@ -127,7 +127,7 @@ impl State {
         }
         Some(format!(
             "The key was replaced with -here, but the old key still decrypts the stored keyring. Configure the \
-             current key, {}, and restart the agent",
+             current key, {}, and restart the agent; after a lock-out, do that only once this host has rejoined",
             self.keys.first()?
         ))
     }
@@ -681,6 +681,9 @@ fn restore(
             state.storage_key = Some(*storage_key);
             state.expected_file_content = Some(content);
             return Ok(());
+        }
+        Found::OtherKey(_) if key.is_none() => {
+            "is not used, because the keyring file takes precedence".to_owned()
         }
         Found::OtherKey(fingerprint) => {
             format!("is not used, because it was stored under the key {fingerprint}")

@@ -254,7 +254,7 @@ fn partial_key_change_explains_how_to_restore_the_unresponsive_member() {
          request: list
          request: use <K2>
          request: ping
-         stderr: These members did not answer: b. They are locked out * configure the current key on that host *
+         stderr: These members did not answer: b. They are locked out * pipe that key to 'fyrd keys install -here', *
          stderr: * 'fyrd ping NAME' first*
          error: Error changing primary key: not all members have confirmed",
     );

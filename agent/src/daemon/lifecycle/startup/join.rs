@@ -9,7 +9,6 @@ use crate::daemon::log::console::Console;
 use crate::daemon::setup::Setup;
 use crate::daemon::setup::own_address::AddressWaiter;
 use fyrd_core::node::{Input, Node};
-use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_core::serf::{RetryJoin, Seeds};
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::panics;
@@ -19,6 +18,11 @@ use fyrd_runtime::seeds::JoinError;
 /// The advice that is added to the error of a failed first join, if the snapshot has members to rejoin.
 const RETRY_JOIN_ADVICE: &str = "With -retry-join instead of -join (retry_join instead of start_join in a config \
     file), the agent would keep running and rejoin the members in its snapshot.";
+
+/// The advice about a different key for an agent that exits, and so cannot take key commands.
+const CONFIGURE_KEY_ADVICE: &str = "If the key was rotated, get the current key with 'fyrd keys export' on a host \
+    that took part in the rotation, and configure it. If this host is returning to its cluster, add -replay for \
+    one start, so that it gets the events that it missed.";
 
 /// Joins the members of `start_join`. Returns `None` if the start continues. Otherwise returns the join's
 /// error, or the exit code after a signal.
@@ -75,7 +79,7 @@ async fn join_advice(driver: &Handle, error: &JoinError, has_members_to_rejoin: 
 
     // Even a host that has the key gets this advice, because `keys use` needs a running agent.
     if !lines.is_empty() || matches!(error, JoinError::OtherKey { .. }) {
-        lines.push(format!("{OTHER_KEY_ADVICE}."));
+        lines.push(CONFIGURE_KEY_ADVICE.to_owned());
     } else if has_members_to_rejoin {
         lines.push(RETRY_JOIN_ADVICE.to_owned());
     }

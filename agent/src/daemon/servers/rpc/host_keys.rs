@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use crate::daemon::Agent;
 use crate::rpc::types::{HostReport, HostsRequest, HostsResponse};
+use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_runtime::host_keys::{Exclusion, HostKeys, ListedHost, recovery_token};
 use fyrd_runtime::problem::Problem;
 
@@ -34,10 +35,7 @@ impl Purpose {
             Purpose::Exclusion => {
                 "To lock out a stolen host without them, start with 'fyrd keys install -here' (see 'fyrd keys -help')"
             }
-            Purpose::Recovery => {
-                "Instead of a recovery token, get the current key with 'fyrd keys export' on a host that \
-                 took part in the rotation, configure it on the host that lacks it, and restart that agent"
-            }
+            Purpose::Recovery => OTHER_KEY_ADVICE,
             Purpose::Management => "To get them, see docs/key-recovery.md#switch-to-a-keyring-file",
         }
     }
