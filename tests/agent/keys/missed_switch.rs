@@ -202,3 +202,33 @@ fn the_advice_to_use_a_key_ends_only_when_the_same_member_has_another_key() {
     assert!(error.contains("keys export"), "{error}");
     assert!(!host.cli(&["members"]).stderr.contains(&advice()));
 }
+
+#[test]
+fn keys_use_fetches_earlier_events_for_a_host_that_has_left_but_not_for_a_new_one() {
+    let mut agents = cluster(2);
+    agents[0].cli(&["keys", "install", NEW]).success();
+    agents[1].signal("INT");
+    agents[1].wait_for_exit();
+    agents[0].cli(&["keys", "use", "-force", NEW]).success();
+    agents[0].cli(&["keys", "remove", "-force", OLD]).success();
+    agents[0].cli(&["event", "-coalesce=false", "earlier"]).success();
+    until("the event is no longer gossiped", || {
+        agents[0].info()["serf"]["event_queue"] == "0"
+    });
+
+    agents[1].restart();
+    let new = AgentBuilder::new(Kind::Fyrd, "new")
+        .with_file("ring", &format!(r#"["{OLD}", "{NEW}"]"#))
+        .arg("-keyring-file=ring")
+        .start();
+    for (host, expected) in [(&new, 0), (&agents[1], 1)] {
+        assert_eq!(host.cli(&["join", &agents[0].address()]).code, Some(1));
+        host.cli(&["keys", "use", NEW]).success();
+
+        agents[0]
+            .cli(&["event", "-coalesce=false", host.name()])
+            .success();
+        host.wait_for_log(&format!("user-event: {}", host.name()));
+        assert_eq!(host.log_count("user-event: earlier"), expected);
+    }
+}
