@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::Value;
-use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior};
+use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, UndefinedBehavior};
 use minijinja_contrib::pycompat;
 use regex::Regex;
 
@@ -69,6 +69,7 @@ fn environment(file: &str, diagnostics: &Arc<Diagnostics>) -> Result<Environment
     // The methods of Python's strings and dictionaries, which templates of Ansible and Salt call.
     environment.set_unknown_method_callback(pycompat::unknown_method_callback);
 
+    environment.add_filter("bool", to_bool);
     environment.add_filter("safe_name", |name: &str| safe_name(name));
     let diagnostics = Arc::clone(diagnostics);
     environment.add_filter("tag_port", move |list: &Value, key: &str| {
@@ -222,6 +223,14 @@ fn owner_among(members: &[Arc<Member>], key: &str) -> Option<Value> {
     let name = owner(key, &candidates, Quorum::None).ok()?;
     let found = members.iter().find(|member| member.entry.name == name)?;
     Some(Value::from_dyn_object(Arc::clone(found)))
+}
+
+/// The `bool` filter. Tags are strings, and the built-in filter takes every non-empty string for true.
+fn to_bool(state: &State<'_, '_>, value: &Value) -> Result<bool, Error> {
+    match value.as_str().map(str::to_ascii_lowercase).as_deref() {
+        Some("false" | "no" | "off" | "0") => Ok(false),
+        _ => minijinja::filters::bool(state, value),
+    }
 }
 
 fn filter_members(list: &Value, wanted: impl Fn(&Entry) -> bool) -> Result<Value, Error> {
@@ -488,6 +497,43 @@ mod tests {
             ),
         ] {
             assert_eq!(text(source), Ok((expected.to_owned(), 0)), "{source}");
+        }
+    }
+
+    #[test]
+    fn the_bool_filter_is_false_for_ansibles_false_strings_and_for_empty_values() {
+        let to_bool = |value: &str| text(&format!("{{{{ {value} | bool }}}}")).map(|(text, _)| text);
+        for value in [
+            "'false'", "'False'", "'NO'", "'oFf'", "'0'", "''", "0", "none", "[]",
+        ] {
+            assert_eq!(to_bool(value).unwrap(), "False", "{value}");
+        }
+        for value in ["'true'", "'1'", "'daily'", "'n'", "'00'", "' no'", "2", "[0]"] {
+            assert_eq!(to_bool(value).unwrap(), "True", "{value}");
+        }
+        assert!(
+            to_bool("alive[0].tags.backup")
+                .unwrap_err()
+                .contains("has no tag backup")
+        );
+    }
+
+    /// See docs/templates.md#tags-are-strings and docs/templates.md#missing-tags
+    #[test]
+    fn strings_and_missing_tags_behave_as_the_manual_says() {
+        for (expression, expected) in [
+            ("'yes' if 'false'", "yes"),
+            ("'0' > 0", "True"),
+            ("'0' | int > 0", "False"),
+            ("self.tags.backup | default(false) | bool", "False"),
+            ("'{}'.format(self.tags.http)", ""),
+            ("[self.name, self.tags.http] | join(':')", "lb:"),
+            ("alive | map(attribute='tags.http') | join(',')", ",8081,8082"),
+            ("alive | map(attribute='tags.http', default='80') | first", "80"),
+            ("self.tags.http | tojson", "null"),
+        ] {
+            let (output, _) = text(&format!("{{{{ {expression} }}}}")).unwrap();
+            assert_eq!(output, expected, "{expression}");
         }
     }
 
