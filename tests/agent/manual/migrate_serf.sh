@@ -63,6 +63,8 @@ run_serf_as_nobody_with_state_files() {
     mkdir /etc/systemd/system/serf.service.d
     printf '[Service]\nUser=nobody\nExecStartPre=\n' >/etc/systemd/system/serf.service.d/user.conf
     chown nobody /var/lib/serf
+    # The ExecStartPre= of Debian's unit has reset the directory's group.
+    install -d -g nogroup -m 2755 /etc/serf
     echo '{"tags_file": "/var/lib/serf/tags", "snapshot_path": "/var/lib/serf/snap"}' >/etc/serf/agent.json
     systemctl daemon-reload
     systemctl restart serf
@@ -147,6 +149,7 @@ a_host_that_was_alone_needs_no_member() {
 serf_can_read_the_keyring_after_each_rollback() {
     ring='/var/lib/serf/key ring'
     serf_has_key() { runs go && serf keys -list | grep -F "$key"; }
+    add_byte_order_mark() { sed -i '1s/^/\xef\xbb\xbf/' "$@"; }
 
     migrate-serf replace-binary
     fyrd keygen -out="$ring"
@@ -155,16 +158,22 @@ serf_can_read_the_keyring_after_each_rollback() {
     systemctl restart serf
     eventually 'fyrd info'
 
+    echo '{"role": "marked"}' >/var/lib/serf/tags
+    add_byte_order_mark "$ring" /etc/serf/keyring.json /var/lib/serf/tags
     mount --bind "$ring" "$ring"
     is_refused 'cannot convert' restore-binary
     umount "$ring"
     MIGRATE_TIMEOUT=20 migrate-serf restore-binary
     serf_has_key
     [ "$(stat -c %U:%a "$ring")" = nobody:600 ]
+    serf members -tag role=marked | grep alpha
 
     migrate-serf switch-service
+    fyrd keygen -cipher=chacha20poly1305 >/var/lib/fyrd/keyring
+    is_refused ChaCha20 restore-service
     rm /var/lib/fyrd/keyring
     fyrd keys export -out=/var/lib/fyrd/keyring
+    add_byte_order_mark /var/lib/fyrd/keyring /var/lib/fyrd/tags.json
     MIGRATE_TIMEOUT=20 migrate-serf restore-service
     serf_has_key
 
@@ -182,8 +191,27 @@ serf_can_read_the_keyring_after_each_rollback() {
     for content in '# no key' "$key"$'\nnotes' $'# held back: 0\n'"[\"$key\"]"; do
         echo "$content" >other
         systemctl stop serf
-        : >$NOTED
-        migrate-serf restore-binary serf '' "$PWD/other"
+        is_refused 'run this again' restore-binary serf '' "$PWD/other"
         [ "$(cat other)" = "$content" ]
+    done
+}
+
+only_a_keyring_that_serf_cannot_read_is_rewritten() {
+    key=+/ECAwQFBgcICQoLDA0ODw==
+    # Only the conversion runs, because a rollback for each form would take a minute.
+    convert() { sh -c "$(sed '$d' "$(command -v migrate-serf)"); convert_keyring ring"; }
+
+    for form in "\ufeff[\"$key\"]" "# a [note]\n[\"$key\"]" "# note\r$key\r" " \u201c$key\u201d" -_ECAwQFBgcICQoLDA0ODw; do
+        for encoding in UTF-8 UTF-16LE UTF-16BE; do
+            printf %b "$form" | iconv -t $encoding >ring
+            convert
+            echo "[\"$key\"]" | cmp - ring
+        done
+    done
+
+    for form in $'[\r\n\t'"\"$key\""$'\r\n]' '["\u002B\/ECAwQFBgcICQoLDA0ODw\u003d\u003d\n"]'; do
+        echo "$form" >ring
+        convert
+        echo "$form" | cmp - ring
     done
 }

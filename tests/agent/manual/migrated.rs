@@ -161,6 +161,7 @@ fn migrate_serf_succeeds_only_when_the_host_has_rejoined() {
         "a_second_run_applies_the_fix",
         "a_host_that_was_alone_needs_no_member",
         "serf_can_read_the_keyring_after_each_rollback",
+        "only_a_keyring_that_serf_cannot_read_is_rewritten",
     ] {
         run_shell_test(&hosts, case);
     }
@@ -199,7 +200,13 @@ fn serf_hosts(script: &str) -> Hosts {
     let hosts = start();
     run_script(&hosts, &[ALPHA, GAMMA], &install_script());
     let seeds = r#"{"retry_join": ["10.0.0.1", "10.0.0.3"], "retry_interval": "1s"}"#;
-    let common = format!("KEY={KEY_32}; mkdir -p /var/lib/serf; echo '{seeds}' >/etc/serf/join.json");
+    // Some tests run Serf as nobody, who must be able to read its configuration despite the umask.
+    let common = format!(
+        "KEY={KEY_32}
+        mkdir -p /var/lib/serf
+        install -d -g nogroup -m 2755 /etc/serf
+        echo '{seeds}' >/etc/serf/join.json"
+    );
     run_script(&hosts, &[ALPHA, GAMMA], &format!("{common}\n{script}"));
     retry_script(&hosts, ALPHA, "serf members -status=alive | grep gamma");
     hosts
