@@ -3,7 +3,7 @@
 //! Each document gets three hosts of its own (`tests/hosts.sh`): `alpha`, `beta` and `gamma`, 10.0.0.1 to 10.0.0.3,
 //! with systemd and the built package. Every other package of this machine is installed there too, and its services are
 //! stopped. The hosts reach each other by `ssh` as root. Commands run as root in `/root`, where the Debian package lies
-//! as well.
+//! as well. Their umask is 027.
 //!
 //! A directive is an HTML comment on lines of its own, which readers do not see and packages omit. HOSTS is 1, 2, 3 or
 //! all.
@@ -41,6 +41,8 @@ mod migrated;
 mod readme;
 
 use std::fs;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -51,6 +53,9 @@ use crate::support::hosts::{Hosts, package};
 
 /// The names of the hosts.
 const HOST_NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
+
+/// The umask of hardened hosts. A recipe that works with it also works with the usual 022.
+const UMASK: u32 = 0o027;
 
 /// Sets up ssh between the hosts, and makes `apt` non-interactive. Root has no password, but the network is isolated.
 const SETUP_SCRIPT: &str = r#"
@@ -116,7 +121,7 @@ fn run_on(hosts: &Hosts, host: usize, script: &str) -> (bool, String) {
     let output = hosts
         .command(host, "timeout")
         .args(["240", "bash", "-euo", "pipefail", "-c"])
-        .arg(format!("exec 2>&1; cd\n{script}"))
+        .arg(format!("exec 2>&1; umask {UMASK:03o}; cd\n{script}"))
         .output()
         .expect("a shell");
     let mut printed = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -152,7 +157,13 @@ fn run_step(hosts: &Hosts, step: &Step, output: Output) {
         } => {
             for &host in on {
                 let path = hosts.root(host).join(path.trim_start_matches('/'));
-                fs::write(&path, format!("{text}\n"))
+                fs::OpenOptions::new()
+                    .write(true)
+                    .create(true)
+                    .truncate(true)
+                    .mode(0o666 & !UMASK)
+                    .open(&path)
+                    .and_then(|mut file| writeln!(file, "{text}"))
                     .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             }
         }
@@ -265,7 +276,7 @@ fn steps(text: &str) -> Vec<Step> {
             "do" | "wait" => commands.to_owned(),
             "start" => format!(
                 "cat >{commands}.sh <<'BLOCK'\n{}\nBLOCK\n\
-                 systemd-run --quiet --collect --unit={commands} --setenv=HOME \
+                 systemd-run --quiet --collect --unit={commands} --setenv=HOME --property=UMask={UMASK:03o} \
                  --working-directory=\"$PWD\" bash {commands}.sh",
                 next_code_block(after)
             ),

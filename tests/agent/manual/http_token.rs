@@ -8,7 +8,11 @@ use crate::support::hosts::Hosts;
 #[ignore = "root"]
 fn the_recipes_work_with_a_strict_umask_roots_directory_and_a_custom_token() {
     let hosts = Hosts::start(&HOST_NAMES[..1]);
-    run_script(&hosts, &[0], "chown root:root /etc/fyrd; chmod 755 /etc/fyrd");
+    run_script(
+        &hosts,
+        &[0],
+        "chown root:root /etc/fyrd; chmod g-s,a+rx /etc/fyrd",
+    );
 
     for (page, heading) in [
         ("production.md", "Configure the first host"),
@@ -17,7 +21,6 @@ fn the_recipes_work_with_a_strict_umask_roots_directory_and_a_custom_token() {
         let recipe = recipe(page, heading, "keygen");
         let script = format!(
             r#"accepts() {{ curl -fsS -o /dev/null -H "Authorization: Bearer $1" http://10.0.0.1:7380/metrics; }}
-umask 027
 rm -f /etc/fyrd/http.token
 {recipe}
 accepts "$(cat /etc/fyrd/http.token)"

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use regex::Regex;
 
-use super::{matches_documented, read};
+use super::{UMASK, matches_documented, read};
 use crate::support::hosts::Hosts;
 use crate::support::{TIMEOUT, eventually};
 
@@ -97,7 +97,7 @@ struct Terminal {
 impl Terminal {
     fn open(hosts: &Hosts) -> Terminal {
         let shell = format!(
-            "cd; stty -echo; PATH=$HOME/.cargo/bin:$PATH NO_COLOR=1 PS1='{PROMPT}$?\\n' PS2= \
+            "umask {UMASK:03o}; cd; stty -echo; PATH=$HOME/.cargo/bin:$PATH NO_COLOR=1 PS1='{PROMPT}$?\\n' PS2= \
              exec bash --norc --noediting"
         );
         let mut process = hosts
