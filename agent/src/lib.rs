@@ -2,6 +2,8 @@
 //!
 //! This crate has no stable API: programs use `fyrd`.
 
+#[cfg(unix)]
+mod accounts;
 pub mod checks;
 pub mod cli;
 pub mod daemon;
@@ -22,3 +24,4 @@ pub mod scripts;
 mod secret;
 mod suggest;
 pub mod templates;
+mod unreadable;

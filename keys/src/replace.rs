@@ -8,13 +8,17 @@
 //! The new file belongs to the owner and group of the old one. If there was no old file, it belongs to those of the
 //! directory. So a service keeps access to its files after root ran a command manually.
 
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub mod acl;
+
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tempfile::{PathPersistError, TempPath};
+use tempfile::{NamedTempFile, PathPersistError, TempPath};
 use zeroize::Zeroizing;
 
 /// The number of tries while another program holds the file open, and the pause between tries: 2 s in all.
@@ -34,7 +38,8 @@ pub enum Access {
     /// Only the owner, with at most the permissions that the old file gave the owner. On Windows the access list names
     /// the user of this process and the system, and inherits nothing from the directory.
     Owner,
-    /// The same users as for the old file. If there was no old file, only the owner.
+    /// The same users as for the old file. If there was no old file, only the owner. On Linux and Windows, this
+    /// includes its ACL; a failure to copy that is not an error.
     Kept,
     /// All users that the umask allows, as for the files of most programs.
     Usual,
@@ -88,6 +93,8 @@ pub struct Staged {
     access: Access,
     /// Whether the new file is in another directory than the old one, because no file can be made there.
     apart: bool,
+    /// Why the new file lacks the ACL of the old one. This matters only after a rename: a write in place keeps the ACL.
+    acl_error: Option<io::Error>,
 }
 
 impl Staged {
@@ -108,11 +115,12 @@ impl Staged {
             target,
             access,
             apart,
+            acl_error,
         } = self;
         let file = if apart {
             file
         } else {
-            match rename(file, &target) {
+            match rename(file, &target, acl_error) {
                 Err((error, Some(file))) if error.allows_in_place() && target.is_file() => file,
                 result => return result.map_err(|(error, _)| error),
             }
@@ -129,7 +137,7 @@ impl Staged {
     /// Like [`Staged::commit`], but never writes in place.
     #[doc(hidden)]
     pub fn rename(self) -> Result<(), ReplaceError> {
-        rename(self.file, &self.target).map_err(|(error, _)| error)
+        rename(self.file, &self.target, self.acl_error).map_err(|(error, _)| error)
     }
 
     /// Like [`Staged::rename`], but fails with [`ErrorKind::AlreadyExists`] instead of replacing a file.
@@ -149,8 +157,21 @@ impl Staged {
 }
 
 /// Renames a new file over the old one. An error comes with the new file, if that still exists.
-fn rename(file: TempPath, target: &Path) -> Result<(), (ReplaceError, Option<TempPath>)> {
-    rename_with(file, target, |file| file.persist(target))
+fn rename(
+    file: TempPath,
+    target: &Path,
+    acl_error: Option<io::Error>,
+) -> Result<(), (ReplaceError, Option<TempPath>)> {
+    rename_with(file, target, |file| file.persist(target))?;
+    if let Some(error) = acl_error {
+        tracing::warn!(
+            target: "agent",
+            "Failed to preserve the ACL of {}: {error}; check who can read the file, and restore its ACL with \
+             setfacl",
+            target.display()
+        );
+    }
+    Ok(())
 }
 
 fn rename_with(
@@ -258,15 +279,17 @@ fn stage_in(
     if access == Access::Owner {
         restrict(new.path()).map_err(ReplaceError::new("restrict access to", new.path()))?;
     }
-    #[cfg(windows)]
-    if access == Access::Kept && old.is_some() {
-        // Some file systems have no access lists.
-        let _ = crate::access::copy_list(&target, new.path());
-    }
+    let keeps_acl = access == Access::Kept && old.is_some();
     let model = old.or_else(|| fs::metadata(parent(&target)).ok());
     if let Some(model) = model {
         give(new.as_file(), &model);
     }
+    // An ACL grants access to the file's group, so the group is set first.
+    let acl_error = if keeps_acl {
+        copy_acl(&target, &new).err()
+    } else {
+        None
+    };
 
     write(new.as_file_mut())
         .and_then(|()| match rights {
@@ -280,7 +303,26 @@ fn stage_in(
         target,
         access,
         apart: false,
+        acl_error,
     })
+}
+
+#[cfg(target_os = "linux")]
+fn copy_acl(old: &Path, new: &NamedTempFile) -> io::Result<()> {
+    acl::copy(old, new.as_file())
+}
+
+#[cfg(windows)]
+fn copy_acl(old: &Path, new: &NamedTempFile) -> io::Result<()> {
+    // Some file systems have no access lists.
+    let _ = crate::access::copy_list(old, new.path());
+    Ok(())
+}
+
+/// Other systems do not expose ACLs as extended attributes.
+#[cfg(not(any(target_os = "linux", windows)))]
+fn copy_acl(_: &Path, _: &NamedTempFile) -> io::Result<()> {
+    Ok(())
 }
 
 /// A file system that gives all files the same mode may refuse even a `chmod` that changes nothing.

@@ -4,7 +4,7 @@
 //! Until the command for a written file has succeeded, an empty marker file `.NAME.fyrd-due` exists next to the output.
 //! With it, the command also runs after a restart of the agent, or after a reload that corrects the command.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -37,9 +37,57 @@ pub(super) fn stage(path: &Path, text: &str, mode: Option<u32>) -> Result<Option
     Ok(Some(staged))
 }
 
-/// Replaces the output file by the staged file.
-pub(super) fn commit(staged: Staged) -> Result<(), Problem> {
-    staged.commit().map_err(replace_error)
+/// Replaces the output file by the staged file. Returns a warning if its former owner or group has lost access.
+pub(super) fn commit(path: &Path, staged: Staged) -> Result<Option<String>, Problem> {
+    let old = fs::metadata(path);
+    staged.commit().map_err(replace_error)?;
+    match (old, fs::metadata(path)) {
+        (Ok(old), Ok(new)) => Ok(ownership_warning(path, &old, &new)),
+        _ => Ok(None),
+    }
+}
+
+/// Only root can give a file to another user, or to a group that it is not in.
+#[cfg(unix)]
+fn ownership_warning(path: &Path, old: &Metadata, new: &Metadata) -> Option<String> {
+    use std::os::unix::fs::MetadataExt;
+
+    use crate::accounts::{ROOT_ID, group_name, is_in_group, user_name};
+
+    const GROUP_READ: u32 = 0o040;
+    const OTHERS_READ: u32 = 0o004;
+    const MANUAL: &str = "docs/templates.md#file-permissions";
+
+    if new.mode() & OTHERS_READ != 0 {
+        return None;
+    }
+    let group_can_read = new.mode() & GROUP_READ != 0;
+    // Root can read the file regardless.
+    let is_lost = |old: u32, new: u32| old != new && old != ROOT_ID;
+
+    if is_lost(old.gid(), new.gid()) && group_can_read {
+        let group = group_name(old.gid());
+        return Some(format!(
+            "the file no longer belongs to the group {group}, which may be unable to read it; add the user {} \
+             to that group, restart the agent, and run: chgrp {} {}",
+            user_name(new.uid()),
+            shell_words::quote(&group),
+            shell_words::quote(&path.to_string_lossy())
+        ));
+    }
+    if is_lost(old.uid(), new.uid()) && !(group_can_read && is_in_group(old.uid(), new.gid())) {
+        return Some(format!(
+            "the file no longer belongs to the user {}, who may be unable to read it; grant access with a \
+             group or an ACL (see {MANUAL})",
+            user_name(old.uid())
+        ));
+    }
+    None
+}
+
+#[cfg(not(unix))]
+fn ownership_warning(_: &Path, _: &Metadata, _: &Metadata) -> Option<String> {
+    None
 }
 
 /// The file to which the symbolic links of `path` lead.
@@ -136,7 +184,10 @@ mod tests {
 
     fn write_output(path: &Path, text: &str, mode: Option<u32>) -> Result<bool, Problem> {
         let staged = stage(path, text, mode)?;
-        staged.map(commit).transpose().map(|done| done.is_some())
+        staged
+            .map(|staged| commit(path, staged))
+            .transpose()
+            .map(|done| done.is_some())
     }
 
     #[test]

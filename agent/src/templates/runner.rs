@@ -31,6 +31,7 @@ use crate::go;
 use crate::scripts::program;
 use crate::scripts::script::{self, OutputLimit, Script};
 use crate::scripts::shell::{Shell, quoted};
+use crate::unreadable;
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
 use fyrd_keys::text;
@@ -195,6 +196,7 @@ impl Templates {
             rerender: Rc::clone(&active.rerender),
             source,
             command_due: false,
+            has_warned_of_ownership: false,
             version: None,
             written: self.written.clone(),
             other_writes: self.written.subscribe(),
@@ -240,6 +242,8 @@ struct Task<S> {
     source: S,
     /// True if the command has not succeeded since the file changed.
     command_due: bool,
+    /// True once the log has said that the file lost its owner or group, which another program may keep restoring.
+    has_warned_of_ownership: bool,
     /// The version of the file after the last success.
     version: Version,
     written: watch::Sender<u64>,
@@ -415,9 +419,14 @@ impl<S: MemberSource> Task<S> {
                 if has_command {
                     file::mark_due(&dst);
                 }
-                file::commit(staged)
+                file::commit(&dst, staged)
             });
-            committed.await.map_err(StaleReason::Failed)?;
+            if let Some(warning) = committed.await.map_err(StaleReason::Failed)?
+                && !self.has_warned_of_ownership
+            {
+                self.has_warned_of_ownership = true;
+                warn!(target: "agent", "Template {}: {warning}", spec.name());
+            }
 
             self.report.borrow_mut().written += 1;
             self.command_due = has_command;
@@ -604,8 +613,13 @@ async fn render(spec: &Spec, view: View) -> Result<Rendered, Problem> {
         if real(&src).is_some_and(|src| real(&dst) == Some(src)) {
             return Err(format!("{name} is the template itself, which would be overwritten").into());
         }
-        let source =
-            text::read(&src).map_err(|error| format!("cannot read {name}: {}", go::os_error(&error)))?;
+        let source = text::read(&src).map_err(|error| {
+            let message = format!("cannot read {name}: {}", go::os_error(&error));
+            match unreadable::advice(&src, &error) {
+                Some(advice) => format!("{message}. {advice}"),
+                None => message,
+            }
+        })?;
         engine::render(&name, &source, &view)
     })
     .await

@@ -3,5 +3,6 @@
 mod containers;
 mod files;
 mod host_failures;
+mod permissions;
 mod restarts;
 mod upgrades;

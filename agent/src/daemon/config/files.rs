@@ -18,6 +18,7 @@ use crate::daemon::config::variables::{env_var, misnamed_key_variables};
 use crate::daemon::config::{decode, paths, seeds};
 use crate::events::directory::is_hidden_or_backup;
 use crate::go;
+use crate::unreadable;
 
 /// The name of the configuration file that is generated for a new Windows service, with its RPC token.
 pub const SERVICE_TOKEN_FILE: &str = "00-rpc.json";
@@ -358,7 +359,8 @@ fn read_config_file(path: &str) -> Result<Text, Problem> {
 }
 
 fn read_error(path: &str, error: &io::Error) -> Problem {
-    format!("Error reading '{path}': {}", go::open_error(path, error)).into()
+    let message = format!("Error reading '{path}': {}", go::open_error(path, error));
+    Problem::from(message).with_causes(unreadable::advice(path, error))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use fyrd_runtime::problem::Problem;
 use crate::daemon::config::error::describe_look_alike;
 use crate::go;
 use crate::suggest::suggest;
+use crate::unreadable;
 
 /// Reads a built-in timing profile, or a timing profile from a file.
 pub fn read_profile(name: &str) -> Result<Profile, Problem> {
@@ -23,8 +24,10 @@ pub fn read_profile(name: &str) -> Result<Profile, Problem> {
         );
     }
 
-    let text = text::read(Path::new(name))
-        .map_err(|e| format!("profile '{name}' could not be read: {}", go::os_error(&e)))?;
+    let text = text::read(Path::new(name)).map_err(|e| {
+        let message = format!("profile '{name}' could not be read: {}", go::os_error(&e));
+        Problem::from(message).with_causes(unreadable::advice(name, &e))
+    })?;
     let (profile, missing) = Profile::parse_with_missing(name, &text).map_err(|error| {
         match (
             error.unknown_key().and_then(profile_key_hint),

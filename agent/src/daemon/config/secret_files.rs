@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 use crate::daemon::config::options::parse_key;
 use crate::go;
 use crate::secret::Secret;
+use crate::unreadable;
 
 /// Reads the encryption key from a file, which keeps it out of the process list and the configuration.
 pub fn read_key_file(path: &str) -> Result<Secret, Problem> {
@@ -68,7 +69,10 @@ pub fn read_token(path: &str) -> Result<Zeroizing<String>, Problem> {
 fn read_secret_file(path: &str, what: &str, expected: &str) -> Result<Text, Problem> {
     let content = retry_while_held(|| fs::read(path))
         .map(Zeroizing::new)
-        .map_err(|e| format!("Error reading {what} file '{path}': {}", go::open_error(path, &e)))?;
+        .map_err(|e| {
+            let message = format!("Error reading {what} file '{path}': {}", go::open_error(path, &e));
+            Problem::from(message).with_causes(unreadable::advice(path, &e))
+        })?;
     let text = Text::decode(&content);
     let start = what[..1].to_uppercase() + &what[1..];
     if text.damage().is_some() {

@@ -13,6 +13,7 @@ use serde_json::Value;
 use crate::daemon::config::error::JsonSource;
 use crate::definition::quoted;
 use crate::go;
+use crate::unreadable;
 
 /// Reads a tags file. `None` if the file does not exist.
 pub fn read_tags(path: &str) -> Result<Option<Tags>, Problem> {
@@ -66,7 +67,10 @@ fn read_tags_text(path: &str) -> Result<Option<Text>, Problem> {
     match retry_while_held(|| fs::read(path)) {
         Ok(content) => Ok(Some(Text::decode(&content))),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(format!("Failed to read tags file: {}", go::open_error(path, &e)).into()),
+        Err(e) => {
+            let message = format!("Failed to read tags file: {}", go::open_error(path, &e));
+            Err(Problem::from(message).with_causes(unreadable::advice(path, &e)))
+        }
     }
 }
 

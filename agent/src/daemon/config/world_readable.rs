@@ -4,7 +4,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use fyrd_keys::replace::parent;
-use nix::unistd::{Gid, Group, getegid, geteuid};
+use nix::unistd::{Gid, getegid, geteuid};
+
+use crate::accounts::{ROOT_ID, group_name};
 
 /// Returns a warning if every user of this host can read a file with a key or a token. Access for the file's
 /// group causes no warning, because files of root are often made readable for the service's group.
@@ -14,7 +16,7 @@ pub fn world_readable_warning(path: &str) -> Option<String> {
         return None;
     }
     let command = match group_needing_access(path, file.uid()) {
-        Some(group) => format!("chgrp {} {path} && chmod 640 {path}", group_name(group)),
+        Some(group) => format!("chgrp {} {path} && chmod 640 {path}", group_name(group.as_raw())),
         None => format!("chmod 600 {path}"),
     };
     Some(format!(
@@ -32,12 +34,4 @@ fn group_needing_access(path: &str, owner: u32) -> Option<Gid> {
     (owner == ROOT_ID && group != ROOT_ID).then(|| Gid::from_raw(group))
 }
 
-fn group_name(group: Gid) -> String {
-    match Group::from_gid(group) {
-        Ok(Some(entry)) => entry.name,
-        _ => group.to_string(),
-    }
-}
-
 const OTHERS_READ: u32 = 0o004;
-const ROOT_ID: u32 = 0;

@@ -3,8 +3,6 @@
 //! Root runs these commands in directories that another user controls, such as /var/lib/fyrd. So neither the path nor
 //! an existing file is trusted.
 
-#[cfg(target_os = "linux")]
-mod acl;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]
@@ -123,6 +121,12 @@ pub enum KeyFileError {
          command as its owner"
     )]
     OwnerNotKept,
+    #[cfg(unix)]
+    #[error(
+        "it is another user's world-readable file, so everyone could read the key. It is unchanged. Choose \
+         another path, or have its owner restrict it and run the command"
+    )]
+    WorldReadable,
     #[cfg(unix)]
     #[error(
         "replacing it would change its group, and with that who can read it, so it is unchanged. Run the \

@@ -6,14 +6,15 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{self, Component, Path, PathBuf};
 
+#[cfg(target_os = "linux")]
+use fyrd_keys::replace::acl;
 use fyrd_keys::replace::parent;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::unistd::geteuid;
 
 use super::KeyFileError;
-#[cfg(target_os = "linux")]
-use super::acl;
+use crate::accounts::{self, ROOT_ID};
 
 /// The directory entry of a key file, which need not exist.
 pub(super) struct Location {
@@ -63,14 +64,22 @@ impl Location {
 
 /// Fails if the caller could not give the new file the old owner or group, and that changes who can read it.
 fn check_ownership(old: &Metadata, new: &Metadata, has_acl: bool) -> Result<(), KeyFileError> {
-    // Root can read the file without owning it.
-    if new.uid() != old.uid() && old.uid() != ROOT_ID {
-        return Err(KeyFileError::OwnerNotKept);
-    }
-
     // With an ACL, the mode's group bits are only an upper bound of the group's permissions.
     let group = (old.mode() >> 3) & 0o7;
     let others = old.mode() & 0o7;
+
+    // Root can read the file without owning it.
+    if new.uid() != old.uid() && old.uid() != ROOT_ID {
+        if others & READ != 0 {
+            return Err(KeyFileError::WorldReadable);
+        }
+        let owner_reads_through_group =
+            !has_acl && group & READ != 0 && accounts::is_in_group(old.uid(), old.gid());
+        if !owner_reads_through_group {
+            return Err(KeyFileError::OwnerNotKept);
+        }
+    }
+
     let group_matters = group != others || (has_acl && group != 0);
     if new.gid() != old.gid() && group_matters {
         return Err(KeyFileError::GroupNotKept);
@@ -118,4 +127,4 @@ fn open_with(path: &Path, flags: OFlag) -> io::Result<File> {
 
 /// Linux follows as many.
 const LINKS_MAX: usize = 40;
-const ROOT_ID: u32 = 0;
+const READ: u32 = 0o4;

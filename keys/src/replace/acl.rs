@@ -8,18 +8,26 @@ use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, lgetxattr};
 use rustix::io::Errno;
 
 /// The ACL of a file, if it has one.
-pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     read_with(|buffer| lgetxattr(path, ATTRIBUTE, buffer))
 }
 
 /// Replaces the ACL that a new file may have inherited from its directory.
-pub(super) fn write(file: &File, acl: Option<&[u8]>) -> io::Result<()> {
+pub fn write(file: &File, acl: Option<&[u8]>) -> io::Result<()> {
     if let Some(acl) = acl {
         fsetxattr(file, ATTRIBUTE, acl, XattrFlags::empty())?;
     } else if read_with(|buffer| fgetxattr(file, ATTRIBUTE, buffer))?.is_some() {
         fremovexattr(file, ATTRIBUTE)?;
     }
     Ok(())
+}
+
+/// Gives a new file the ACL of the old one. If that has none, the directory's default ACL still applies.
+pub(super) fn copy(old: &Path, new: &File) -> io::Result<()> {
+    match read(old)? {
+        Some(acl) => write(new, Some(&acl)),
+        None => Ok(()),
+    }
 }
 
 fn read_with(get: impl FnOnce(&mut [u8]) -> Result<usize, Errno>) -> io::Result<Option<Vec<u8>>> {
