@@ -2,6 +2,7 @@
 //! name, or in its *header*: comment lines of the form `fyrd-KEY: VALUE` before the first line of code.
 
 mod cache;
+mod copies;
 mod header;
 
 use std::fs;
@@ -17,6 +18,7 @@ use super::rule::DefinitionError;
 use super::spec::HandlerSpec;
 use crate::go;
 pub(super) use cache::HeaderCache;
+pub(crate) use copies::backup_copy_warnings;
 use fyrd_runtime::blocking;
 use header::{Header, MisplacedHeaderLine};
 

@@ -19,7 +19,7 @@ use crate::daemon::encryption;
 use crate::daemon::servers::admin_socket;
 use crate::daemon::servers::dns::DnsConfig;
 use crate::daemon::servers::http::HttpConfig;
-use crate::events::directory::HandlerDirectory;
+use crate::events::directory::{HandlerDirectory, backup_copy_warnings};
 use crate::events::spec::HandlerSpec;
 use crate::go;
 use crate::rpc::client::Client;
@@ -163,6 +163,7 @@ impl Findings {
             handlers.extend(self.check_handler_files(&options.handler_dir).unwrap_or_default());
         }
         self.warn(handlers.iter().filter_map(|spec| spec.warning.as_ref()));
+        self.warn(backup_copy_warnings(&handlers));
 
         let filters = || handlers.iter().flat_map(|spec| &spec.filters);
         let takes = |event: &str| filters().any(|filter| filter.event == event);

@@ -114,6 +114,14 @@ impl Handlers {
         if handlers == previous {
             return;
         }
+
+        let logged = directory::backup_copy_warnings(&previous);
+        for warning in directory::backup_copy_warnings(&handlers) {
+            if !logged.contains(&warning) {
+                warn!(target: "agent", "{warning}");
+            }
+        }
+
         let mut specs = self.specs(|spec| spec.file.is_none());
         let count = handlers.len();
         specs.extend(handlers);
