@@ -79,6 +79,7 @@ A start, a reload and `fyrd validate` run the same checks, but differ in which p
 | two listeners on one port or socket | fails | warning | warning | warning |
 | missing address or interface that the agent [waits for](addresses.md#starting-without-an-address) | waits | warning | warning, but an error if `interface` has changed | warning |
 | missing program or template | runs | error | warning | applied |
+| program that only other users can run | runs | warning | warning | applied |
 
 Do not restart an agent after the warning `the next start will fail`. On Windows, a missing program is a warning, and
 only absolute paths are checked.

@@ -10,7 +10,7 @@ use fyrd_runtime::problem::Problem;
 /// Returns the reason if the program of a command line cannot run. Nothing is executed.
 #[cfg(unix)]
 pub fn diagnose_command(line: &str, shell: Shell) -> Option<String> {
-    let program = program_word(line, shell)?;
+    let program = certain_program_word(line, shell)?;
     let path = if program.contains('/') {
         program.into()
     } else {
@@ -30,6 +30,42 @@ pub fn diagnose_command(line: &str, shell: Shell) -> Option<String> {
 pub fn diagnose_program(path: &Path) -> Option<String> {
     let why = check_executable(path).err()?;
     Some(format!("{}: {why}", path.display()))
+}
+
+/// Like [`access_warning`], for the program of a command line.
+#[cfg(unix)]
+pub fn command_access_warning(line: &str, shell: Shell) -> Option<String> {
+    certain_program_word(line, shell)?;
+    access_warning(&program_path(line, shell)?)
+}
+
+/// A warning if the current user cannot run an executable file. It is not an error, because the agent may run as
+/// another user.
+#[cfg(unix)]
+pub fn access_warning(path: &Path) -> Option<String> {
+    use nix::unistd::{AccessFlags, Group, access, getegid};
+    use std::os::unix::fs::PermissionsExt;
+    let mode = std::fs::metadata(path).ok()?.permissions().mode();
+    // A setuid program is a binary, which need not be readable. Some systems install sudo that way.
+    let is_setuid = mode & 0o4000 != 0;
+    let problem = if access(path, AccessFlags::X_OK).is_err() {
+        "this user cannot run it"
+    } else if !is_setuid && access(path, AccessFlags::R_OK).is_err() {
+        "this user cannot read it, so it fails if it is a script"
+    } else {
+        return None;
+    };
+
+    let shown = path.to_string_lossy();
+    if mode & 0o555 == 0o555 {
+        return Some(format!("{shown}: {problem}; check for a noexec mount or an ACL"));
+    }
+    let group = Group::from_gid(getegid()).ok().flatten();
+    let group = group.map_or_else(|| getegid().to_string(), |group| group.name);
+    let quoted = shell_words::quote(&shown);
+    Some(format!(
+        "{shown}: {problem}; run: chgrp {group} {quoted} && chmod ug+rx {quoted}"
+    ))
 }
 
 /// Always `None`, because this code cannot reproduce how Windows finds programs.
@@ -88,13 +124,29 @@ fn program_word(line: &str, shell: Shell) -> Option<String> {
     }
 }
 
+/// Like [`program_word`], but `None` if a command begins within a leading assignment. In `v=$(head -n 1)` or
+/// `v=1;echo hi`, the next word is an argument.
+#[cfg(unix)]
+fn certain_program_word(line: &str, shell: Shell) -> Option<String> {
+    let begins_command =
+        |word: &String| word.contains("$(") || word.trim_end_matches(';').contains(['`', ';']);
+    let words = shell_words::split(line).unwrap_or_default();
+    let mut assignments = words.iter().take_while(|word| is_assignment(word));
+    if shell == Shell::System && assignments.any(begins_command) {
+        return None;
+    }
+    program_word(line, shell)
+}
+
+#[cfg(unix)]
+fn is_assignment(word: &str) -> bool {
+    word.split_once('=')
+        .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
+}
+
 /// The word of a command line that the shell takes as the program. `None` if the shell would expand that word.
 #[cfg(unix)]
 fn shell_program_word(line: &str) -> Option<String> {
-    let is_assignment = |word: &&String| {
-        word.split_once('=')
-            .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
-    };
     let words = shell_words::split(line).ok()?;
     let word = words.iter().find(|word| !is_assignment(word))?;
     if words.iter().any(|word| word.starts_with("PATH=")) {

@@ -186,8 +186,12 @@ impl Findings {
             self.add(BreaksFeature, format!("event handler {path}: {}", file.reason));
         }
         let files = read.handlers.iter().filter_map(|spec| spec.file.as_deref());
-        for trouble in files.filter_map(program::diagnose_program) {
-            self.add(BreaksFeature, format!("event handler {trouble}"));
+        for file in files {
+            if let Some(trouble) = program::diagnose_program(file) {
+                self.add(BreaksFeature, format!("event handler {trouble}"));
+            }
+            #[cfg(unix)]
+            self.warn(program::access_warning(file).map(|warning| format!("event handler {warning}")));
         }
         Some(read.handlers)
     }
@@ -212,6 +216,11 @@ impl Findings {
             && let Some(path) = program::missing_windows_program(line)
         {
             self.warn([format!("{what}: {} does not exist", path.display())]);
+        } else {
+            #[cfg(unix)]
+            self.warn(
+                program::command_access_warning(line, shell).map(|warning| format!("{what}: {warning}")),
+            );
         }
     }
 
