@@ -9,7 +9,7 @@ pub(super) mod stray;
 
 use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
@@ -54,6 +54,8 @@ fn scalar(name: &'static str, help: &'static str) -> Arg {
 pub struct Flags {
     matches: ArgMatches,
     words: Vec<OsString>,
+    /// A warning for each flag that has taken the next flag as its value.
+    warnings: Vec<String>,
 }
 
 impl Flags {
@@ -113,6 +115,13 @@ impl Flags {
     pub fn words(&self) -> &[OsString] {
         &self.words
     }
+
+    /// Prints the warnings even without a terminal, because an unset variable in a script or unit is a common cause.
+    fn print_warnings(&self) {
+        for warning in &self.warnings {
+            let _ = writeln!(std::io::stderr(), "Warning: {warning}");
+        }
+    }
 }
 
 /// The reason why the arguments are not valid flags.
@@ -157,6 +166,7 @@ impl FlagError {
 pub fn parse(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
     let late = misplaced_flags(&command, words);
     let flags = parse_leading(command, words)?;
+    flags.print_warnings();
     if std::io::stderr().is_terminal() {
         for word in late {
             eprintln!("Warning: {word} is treated as an argument, not a flag; put flags before arguments");
@@ -215,13 +225,14 @@ fn misplaced_flags(command: &Command, words: &[OsString]) -> Vec<String> {
     rest.filter_map(shown).collect()
 }
 
-/// Like [`parse`], but without the warning.
+/// Like [`parse`], but without warnings.
 pub fn parse_leading(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
     let command = command
         .no_binary_name(true)
         .disable_help_flag(true)
         .args_override_self(true);
 
+    let mut warnings = Vec::new();
     let mut normalized: Vec<OsString> = Vec::new();
     let mut rest = words.iter();
     while let Some(text) = rest.as_slice().first().and_then(|word| flag_text(word)) {
@@ -250,6 +261,7 @@ pub fn parse_leading(command: Command, words: &[OsString]) -> Result<Flags, Flag
                 let next = rest
                     .next()
                     .ok_or_else(|| invalid(format!("flag needs an argument: -{name}")))?;
+                warnings.extend(flag_as_value_warning(&command, name, next));
                 utf8(next).ok_or_else(|| {
                     invalid(format!(
                         "invalid value {} for flag -{name}: not valid UTF-8",
@@ -266,11 +278,32 @@ pub fn parse_leading(command: Command, words: &[OsString]) -> Result<Flags, Flag
     let matches = command
         .try_get_matches_from(normalized)
         .map_err(|error| invalid(error.to_string()))?;
-    Ok(Flags { matches, words })
+    Ok(Flags {
+        matches,
+        words,
+        warnings,
+    })
+}
+
+/// A warning if the separate value of the flag `name` is another flag. It omits that flag's value, which may be a secret.
+fn flag_as_value_warning(command: &Command, name: &str, value: &OsStr) -> Option<String> {
+    let taken = find(command, value)?.get_long()?;
+    Some(format!(
+        "-{taken} is treated as the value of -{name}, not as a flag; write -{name}=VALUE"
+    ))
 }
 
 /// Like [`parse`], but also accepts flags between and after the positional arguments, up to `--`. Returns both.
 pub fn parse_interspersed(
+    define: fn() -> Command,
+    words: &[OsString],
+) -> Result<(Flags, Vec<OsString>), FlagError> {
+    let (flags, positionals) = parse_interspersed_quietly(define, words)?;
+    flags.print_warnings();
+    Ok((flags, positionals))
+}
+
+fn parse_interspersed_quietly(
     define: fn() -> Command,
     words: &[OsString],
 ) -> Result<(Flags, Vec<OsString>), FlagError> {
