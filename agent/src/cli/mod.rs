@@ -33,6 +33,7 @@ mod service;
 mod service_directory;
 mod simulate;
 mod snapshot;
+mod systemd;
 mod tags;
 mod validate;
 mod version;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::pin::Pin;
@@ -13,9 +14,9 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::flags::{self, Flags};
-use super::{Failure, Terminal};
+use super::{Failure, Terminal, systemd};
 use crate::rpc::client::{Client, ClientError, DIAL_AND_WRITE_TIMEOUT};
-use crate::rpc::dial::{ADMIN_SOCKET, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX, dial};
+use crate::rpc::dial::{ADMIN_SOCKET, DialError, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX, dial};
 use crate::rpc::stats::{self, Stats};
 use fyrd_runtime::problem::Problem;
 
@@ -82,7 +83,7 @@ fn run_connected<'a>(
     result
 }
 
-pub(super) async fn connect(flags: &Flags) -> Result<Client, ClientError> {
+pub(super) async fn connect(flags: &Flags) -> Result<Client, Problem> {
     let address = setting(flags, "rpc-addr", ["SERF_RPC_ADDR", "FYRD_RPC_ADDR"]);
     let token = setting(flags, "rpc-auth", ["SERF_RPC_AUTH", "FYRD_RPC_AUTH"])
         .map(Zeroizing::new)
@@ -108,7 +109,9 @@ pub(super) async fn connect(flags: &Flags) -> Result<Client, ClientError> {
         None => match dial(&format!("{UNIX_PREFIX}{socket}"), DIAL_AND_WRITE_TIMEOUT).await {
             Ok(stream) => Client::over(stream, timeout).await?,
             // The socket does not exist, or this user has no access to it.
-            Err(_) => Client::connect(DEFAULT_ADDRESS, timeout).await?,
+            Err(_) => Client::connect(DEFAULT_ADDRESS, timeout)
+                .await
+                .map_err(explain_default_address)?,
         },
     };
 
@@ -121,6 +124,22 @@ pub(super) async fn connect(flags: &Flags) -> Result<Client, ClientError> {
         let _ = client.auth(token.expose().to_owned().into()).await;
     }
     Ok(client)
+}
+
+/// Points to the service if it is down. An agent that is started by hand instead would have no key, and would take the
+/// service's ports.
+fn explain_default_address(error: ClientError) -> Problem {
+    let is_refused = matches!(
+        &error,
+        ClientError::Dial(DialError::Connect { source, .. }) if source.kind() == ErrorKind::ConnectionRefused
+    );
+    if !is_refused || !systemd::has_fyrd_service() {
+        return error.into();
+    }
+    Problem::from(error).with_advice(
+        "No agent is listening there. Check the service with 'systemctl status fyrd', or set the agent's \
+         address with -rpc-addr=HOST:PORT or SERF_RPC_ADDR.",
+    )
 }
 
 /// The value of a setting. It comes from the flag, or else from the first variable that is set and not empty.

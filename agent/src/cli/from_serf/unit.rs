@@ -12,6 +12,7 @@ use regex::Regex;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
+use crate::cli::systemd::UNIT_DIRECTORIES;
 use crate::go;
 use fyrd_runtime::problem::Problem;
 
@@ -231,13 +232,6 @@ const REVERSE_DEPENDENCIES: [&str; 6] = [
     "BoundBy",
     "UpheldBy",
     "TriggeredBy",
-];
-
-const UNIT_DIRECTORIES: [&str; 4] = [
-    "/etc/systemd/system",
-    "/usr/local/lib/systemd/system",
-    "/usr/lib/systemd/system",
-    "/lib/systemd/system",
 ];
 
 #[cfg(test)]
