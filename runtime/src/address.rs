@@ -18,6 +18,14 @@ pub const DEFAULT_PORT: u16 = 7946;
 pub const NO_PRIVATE_ADDRESS: &str =
     "No private IP address found, and explicit IP not provided; set -bind or -advertise";
 
+/// The advice for an address that lacks its host or its port.
+pub(crate) const FORMAT_ADVICE: &str = "Write the address as IP:PORT.";
+
+/// True for an address such as 0.0.31.10, which the system's resolver returns for a port such as 7946.
+pub(crate) fn is_misread_port(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V4(ip) if u16::try_from(ip.to_bits()).is_ok())
+}
+
 /// Parses an address to bind to: `host`, `host:port`, `v6`, `[v6]` or `[v6]:port`. Names are looked up. An empty host
 /// means all addresses, in the notation of IPv6 as in Serf.
 pub fn parse(text: &str, default_port: Option<u16>) -> Result<SocketAddr, Problem> {
@@ -79,7 +87,9 @@ pub fn split(text: &str, default_port: Option<u16>) -> Result<(String, u16), Pro
             .next()
             .is_some_and(|ip| ip.parse::<Ipv6Addr>().is_ok())
     };
-    let port_or_error = || default_port.ok_or_else(|| format!("address {text}: missing port in address"));
+    let missing_port =
+        || Problem::from(format!("address {text}: missing port in address")).with_advice(FORMAT_ADVICE);
+    let port_or_error = || default_port.ok_or_else(missing_port);
     if is_v6(text) && default_port.is_some() {
         return Ok((text.to_string(), port_or_error()?));
     }

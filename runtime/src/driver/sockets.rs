@@ -14,6 +14,7 @@ use rand::rngs::SysRng;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
+use crate::address::{FORMAT_ADVICE, is_misread_port};
 use crate::go;
 use crate::problem::Advice;
 use fyrd_core::addr::is_private;
@@ -109,6 +110,7 @@ impl Advice for BindError {
                 "Another program, perhaps another agent, is using this port. Choose a different one with \
                     -bind=IP:PORT.",
             ),
+            io::ErrorKind::AddrNotAvailable if is_misread_port(self.addr.ip()) => Some(FORMAT_ADVICE),
             io::ErrorKind::AddrNotAvailable if !is_private(self.addr.ip()) => {
                 Some(&MISSING_PUBLIC_ADDRESS_ADVICE)
             }

@@ -7,6 +7,7 @@
 //! * A *definition* is one event handler, health check or template, given as a string or a JSON object.
 //! * A *cause* is a line of advice that is attached to an error. The error's own text stays that of Serf.
 
+pub(super) mod addresses;
 pub mod decode;
 pub mod encode;
 pub mod error;

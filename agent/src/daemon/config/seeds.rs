@@ -1,6 +1,7 @@
 //! Detects seed addresses that are written in the syntax of other tools. They cause warnings, not errors,
 //! because the other seeds may work.
 
+use super::addresses::bare_port_hint;
 use super::options::Options;
 
 /// A warning for each seed that cannot be an address.
@@ -16,11 +17,14 @@ pub fn warnings(options: &Options) -> Vec<String> {
     .concat()
 }
 
-/// Explains how to write `seed`, if it is a comma-separated list or a Consul cloud auto-join string. `flag` is what
-/// precedes each address on the command line.
+/// Explains how to write `seed`, if it is only a port, a comma-separated list or a Consul cloud auto-join string.
+/// `flag` is what precedes each address on the command line.
 pub fn syntax_hint(seed: &str, flag: &str) -> Option<String> {
     if seed.starts_with("exec=") {
         return None;
+    }
+    if let Some(hint) = bare_port_hint(seed, flag) {
+        return Some(hint);
     }
 
     // The other fields can hold credentials, so they are not repeated.
@@ -94,6 +98,14 @@ mod tests {
         assert!(
             warning.contains("exec=COMMAND") && !warning.contains("hunter2"),
             "{warning}"
+        );
+    }
+
+    #[test]
+    fn a_seed_that_is_only_a_port_gets_a_warning() {
+        assert_eq!(
+            seed_warnings(&[], &["7946"]),
+            ["Warning: -retry-join=7946 is read as a host, not a port; write the address as IP:PORT"]
         );
     }
 

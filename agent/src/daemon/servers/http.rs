@@ -60,7 +60,7 @@ impl HttpConfig {
         let listener = match addr.strip_prefix(UNIX_PREFIX) {
             Some(path) => Listener::unix(path)?,
             None => {
-                let addr = address::parse(&addr, None).map_err(|e| format!("listen tcp: {e}"))?;
+                let addr = address::parse(&addr, None).map_err(|problem| problem.about("listen tcp"))?;
                 Listener::tcp(addr).await.map_err(|error| {
                     error.explain("This port is in use. Choose a different one with -http-addr=IP:PORT.")
                 })?

@@ -22,7 +22,7 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 
 use super::config::options::{self, Options, limit_to_usize, parse_key};
-use super::config::{profile, secret_files, tags_file};
+use super::config::{addresses, profile, secret_files, tags_file};
 use super::discovery::mdns;
 use super::log::console::{Console, Level};
 use super::log::form::LogFormat;
@@ -65,6 +65,8 @@ impl ReloadableSettings {
         if options.node_name.is_empty() {
             options.node_name = gethostname::gethostname().to_string_lossy().into_owned();
         }
+
+        found.warn(addresses::bare_port_warnings(options));
 
         let shell = found.ok_or_record(Invalid, Shell::parse(&options.handler_shell));
         let parse = |text: &String| found.ok_or_record(Invalid, HandlerSpec::parse(text, shell?));
