@@ -4,7 +4,9 @@
 //! KEY`.
 
 use std::ffi::OsString;
+use std::path::Path;
 
+use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
 use super::definition::{define, general_flags, rotation_flags};
@@ -105,6 +107,21 @@ impl Action {
         all.map(|flag| flag.get_id().to_string())
             .filter(|name| !accepted.contains(&name.as_str()) && flags.texts(name).next().is_some())
             .collect()
+    }
+
+    /// True if an argument that must be a key or a fingerprint is the path of a file.
+    pub fn has_file_as_key(&self) -> bool {
+        let is_file = |text: &str| Key::parse(text).is_err() && Path::new(text).is_file();
+        match self {
+            Action::SerfFlag(
+                KeyOperation::Install(key) | KeyOperation::Use(key) | KeyOperation::Remove(key),
+                _,
+            )
+            | Action::Change(_, key) => is_file(key),
+            Action::Rotate(options) => options.new.iter().chain(&options.old).any(|key| is_file(key)),
+            Action::LocalKeyring(request) => is_file(&request.key),
+            _ => false,
+        }
     }
 
     fn from_subcommand(words: &[OsString], flags: &Flags) -> Result<Action, Failure> {

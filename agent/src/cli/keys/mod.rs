@@ -65,7 +65,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             rpc::warn_if_list_incomplete(terminal, client).await;
         }
 
-        match action {
+        let has_file_as_key = action.has_file_as_key();
+        let result = match action {
             Action::SerfFlag(operation, wording) => {
                 run_serf_form(terminal, client, operation, &wording, &flags).await
             }
@@ -77,9 +78,17 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             Action::RotateWithout(options) => rotate::without::rotate(terminal, client, &options).await,
             Action::HostKeys { request, json } => hosts::run(terminal, client, request, json).await,
             Action::LocalKeyring(request) => here::run(terminal, client, request).await,
+        };
+        match result {
+            Err(Failure::Error(problem)) if has_file_as_key => {
+                Err(Failure::Error(problem.with_advice(KEY_FILE_ADVICE)))
+            }
+            result => result,
         }
     })
 }
+
+const KEY_FILE_ADVICE: &str = "This command takes the key itself, but the argument names a file. Pass its content, as in \"$(cat FILE)\".";
 
 #[cfg(test)]
 mod testing;

@@ -380,27 +380,42 @@ fn site_advertise_addr(options: &Options, port: u16) -> Result<Option<(SocketAdd
 }
 
 /// Reads the key of `-encrypt` or `-encrypt-file`. A key of a wrong size is reported later, as in Serf.
-fn encryption_key(options: &Options) -> Result<Option<Result<Key, KeyError>>, Problem> {
+fn encryption_key(options: &Options) -> Result<Option<Result<Key, Problem>>, Problem> {
     let key = match (options.encrypt_key.is_empty(), options.encrypt_key_file.as_str()) {
         (true, "") => return Ok(None),
         (true, path) => parse_key(&secret_files::read_key_file(path)?),
         (false, "") => parse_key(&options.encrypt_key),
         (false, _) => return Err("Encryption key not allowed while using an encryption key file".into()),
     };
+
+    let explain = |error: KeyError| {
+        if key_names_a_file(options) {
+            Problem::from(error).with_advice(KEY_FILE_ADVICE)
+        } else {
+            Problem::from(error)
+        }
+    };
     match key {
         Err(e @ (KeyError::IllegalBase64 { .. } | KeyError::UnknownPrefix)) => {
-            Err(Problem::from(e).about("Invalid encryption key"))
+            Err(explain(e).about("Invalid encryption key"))
         }
-        parsed => Ok(Some(parsed)),
+        parsed => Ok(Some(parsed.map_err(explain))),
     }
 }
 
-fn check_key_size(key: Option<Result<Key, KeyError>>, found: &mut Findings) -> Option<Option<Key>> {
+fn key_names_a_file(options: &Options) -> bool {
+    Path::new(options.encrypt_key.expose()).is_file()
+}
+
+const KEY_FILE_ADVICE: &str = "-encrypt (encrypt_key) takes the key itself, but its value names a file. Pass that file with \
+    -encrypt-file (encrypt_key_file), or with -keyring-file (keyring_file) if it is a JSON list of keys.";
+
+fn check_key_size(key: Option<Result<Key, Problem>>, found: &mut Findings) -> Option<Option<Key>> {
     let about = match found.mode {
         CheckMode::Start => "Failed to create memberlist",
         _ => "Invalid encryption key",
     };
-    let key = key.transpose().map_err(|e| Problem::from(e).about(about));
+    let key = key.transpose().map_err(|problem| problem.about(about));
     found.ok_or_record(PreventsStartup, key)
 }
 
