@@ -6,7 +6,7 @@ use clap::{Arg, Command};
 
 use super::flags::stray::StrayArgument;
 use super::flags::{self, Flags, mistyped_keys};
-use super::{Failure, Terminal, suggest_flag, usage_after};
+use super::{Failure, Terminal, suggest_flag, tilde, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
 use crate::daemon::config::options::{self, Entry, OptionKind, Options};
@@ -104,6 +104,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         terminal.help(&format!("Warning: {}\n", stray.warning()));
     }
 
+    tilde::check_flags(terminal, &flags, &["config-file", "config-dir"]);
     let paths = paths(&flags, daemon::config::variables::env_var);
     let mut options = options(&flags).map_err(refuse)?;
     options.ignored_key_flag = stray.and_then(|stray| stray.error_unless_encrypted());

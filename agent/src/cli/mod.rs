@@ -35,6 +35,7 @@ mod simulate;
 mod snapshot;
 mod systemd;
 mod tags;
+mod tilde;
 mod validate;
 mod version;
 mod wait;

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::flags::{self, Flags};
 use super::output::diff;
-use super::{Failure, Terminal, members, rpc, snapshot};
+use super::{Failure, Terminal, members, rpc, snapshot, tilde};
 use crate::go;
 use crate::rpc::types::Member;
 use crate::templates::{Entry, View, render};
@@ -64,6 +64,7 @@ pub(super) fn define() -> Command {
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let flags = flags::parse(define(), words)?;
+    tilde::check_flags(terminal, &flags, &["members", "snapshot", "dry-run"]);
     let [template] = flags.words() else {
         return Err(Failure::Usage(Some("One template must be specified")));
     };

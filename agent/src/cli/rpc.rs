@@ -14,7 +14,7 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::flags::{self, Flags};
-use super::{Failure, Terminal, systemd};
+use super::{Failure, Terminal, systemd, tilde};
 use crate::rpc::client::{Client, ClientError, DIAL_AND_WRITE_TIMEOUT};
 use crate::rpc::dial::{ADMIN_SOCKET, DialError, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX, dial};
 use crate::rpc::stats::{self, Stats};
@@ -58,6 +58,11 @@ pub(super) fn with_agent(
     terminal: &mut Terminal<'_>,
     action: impl AsyncFnOnce(&mut Terminal<'_>, Client) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    let socket = flags
+        .string("rpc-addr")
+        .and_then(|address| address.strip_prefix(UNIX_PREFIX));
+    tilde::check_paths(terminal, "rpc-addr", socket);
+
     // The box keeps the runtime from being compiled once for each command.
     run_connected(flags, Box::new(|client| Box::pin(action(terminal, client))))
 }

@@ -14,7 +14,7 @@ use super::flags::{self, Flags};
 use super::output::format::Format;
 use super::output::plural::{counted, counted_as};
 use super::output::table;
-use super::{BadSubcommand, Failure, Terminal};
+use super::{BadSubcommand, Failure, Terminal, tilde};
 use crate::go;
 use crate::go::printable::word;
 use fyrd_core::node::memory::{MemberRecord, Memory};
@@ -60,6 +60,7 @@ pub(super) fn define() -> Command {
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let (flags, words) = flags::parse_interspersed(define, words)?;
+    tilde::check_flags(terminal, &flags, &["output"]);
     let mut words = words.iter();
     let subcommand = words.next();
     let run = match subcommand.and_then(|word| word.to_str()) {

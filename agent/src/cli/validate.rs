@@ -6,7 +6,7 @@ use clap::Command;
 
 use super::flags::stray::StrayArgument;
 use super::flags::{self, mistyped_keys};
-use super::{Failure, Terminal, agent, rpc};
+use super::{Failure, Terminal, agent, rpc, tilde};
 use crate::daemon::config::schema::schema;
 use crate::daemon::log::console::{Level, format_for_stdout};
 use crate::daemon::validate;
@@ -88,6 +88,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         terminal.line(format_for_stdout(Level::Warn, &format!("warning: {text}")));
     }
 
+    tilde::check_flags(terminal, &flags, &["config-file", "config-dir"]);
     let paths = agent::paths(&flags, variable);
     let mut options = agent::options(&flags).map_err(rpc::failed("error"))?;
     options.ignored_key_flag = stray.and_then(|stray| stray.error_unless_encrypted());

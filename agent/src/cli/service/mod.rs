@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-use super::{Failure, Terminal, flags, rpc};
+use super::{Failure, Terminal, flags, rpc, tilde};
 
 #[cfg(not(windows))]
 #[path = "elsewhere.rs"]
@@ -69,6 +69,8 @@ enum Action {
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let (action, name, config) = parse_args(words)?;
+    tilde::check_paths(terminal, "config-dir", config.as_deref());
+
     let line = match action {
         Action::Install => system::install(&name, config.as_deref()),
         Action::Uninstall => system::uninstall(&name),

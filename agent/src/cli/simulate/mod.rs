@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::output::format::Format;
 use super::output::plural::counted;
-use super::{Failure, Terminal, flags};
+use super::{Failure, Terminal, flags, tilde};
 use crate::daemon::config::profile::read_profile;
 use crate::go;
 use fyrd_core::envelope::Envelope;
@@ -128,6 +128,7 @@ pub(super) fn define() -> Command {
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let flags = flags::parse(define(), words)?;
+    tilde::check_flags(terminal, &flags, &["profile"]);
     if let Some(word) = flags.words().first() {
         let word = go::quote(&word.to_string_lossy());
         return Err(Failure::error(format!("Unexpected argument: {word}")));

@@ -1,13 +1,15 @@
 //! Detects path options whose value is probably an error: an encryption key, or a path with control
-//! characters.
+//! characters or an unexpanded `~`.
 
 use std::path::Path;
 
 use fyrd_keys::Key;
 use fyrd_keys::text::without_quotes;
 
-use super::options::{OptionKind, Options, TABLE};
+use super::options::{Entry, OptionKind, Options, TABLE};
 use crate::go;
+use crate::rpc::dial::UNIX_PREFIX;
+use crate::templates;
 use fyrd_runtime::problem::Problem;
 
 /// Returns an error for each option that takes the path of a key file but was given the key itself. Clears
@@ -38,11 +40,61 @@ fn looks_like_key(text: &str) -> bool {
     })
 }
 
+/// A warning for each option with a path that begins with an unexpanded `~`.
+pub fn tilde_warnings(options: &Options) -> Vec<String> {
+    let mut options = options.clone();
+    let mut warnings = Vec::new();
+    for entry in TABLE {
+        let OptionKind::Text(place) = entry.kind else {
+            continue;
+        };
+        let value = place(&mut options).as_str();
+        let path = if takes_path(entry) {
+            Some(value)
+        } else {
+            value.strip_prefix(UNIX_PREFIX)
+        };
+        let name = match entry.flag {
+            "" => entry.key.to_owned(),
+            flag => format!("-{flag} ({})", entry.key),
+        };
+        warnings.extend(tilde_warning(&name, path));
+    }
+
+    let specs = options
+        .templates
+        .iter()
+        .filter_map(|text| templates::Spec::parse(text).ok());
+    let files = specs.flat_map(|spec| [spec.src, spec.dst]);
+    warnings.extend(tilde_warning("-template (templates)", files));
+    warnings
+}
+
+/// A warning if a path of the option `name` begins with an unexpanded `~`. It omits the path, which may be a
+/// misplaced secret.
+pub fn tilde_warning(name: &str, paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Option<String> {
+    let is_unexpanded = paths.into_iter().any(|path| has_unexpanded_tilde(path.as_ref()));
+    is_unexpanded.then(|| format!("Warning: {name}: {TILDE_ADVICE}"))
+}
+
+/// True if the path begins with `~` or `~USER`, and no file has that literal name. Shells expand neither after `=`.
+fn has_unexpanded_tilde(path: &Path) -> bool {
+    let first = path.iter().next().unwrap_or_default();
+    first.as_encoded_bytes().starts_with(b"~") && !Path::new(first).exists()
+}
+
+/// The advice for a path that begins with `~`.
+pub const TILDE_ADVICE: &str = "The shell has not expanded '~', so pass the full path";
+
+fn takes_path(entry: &Entry) -> bool {
+    entry.value_placeholder == "<path>" || entry.key.ends_with("profile")
+}
+
 /// A warning for each option whose path has a control character. In JSON, `"C:\temp"` is valid, and contains a tab.
 pub fn control_character_warnings(options: &Options) -> Vec<String> {
     let mut options = options.clone();
     let found = TABLE.iter().filter_map(|entry| match entry.kind {
-        OptionKind::Text(place) if entry.value_placeholder == "<path>" || entry.key.ends_with("profile") => {
+        OptionKind::Text(place) if takes_path(entry) => {
             let path = Some(place(&mut options)).filter(|path| path.contains(char::is_control))?;
             Some(format!("{}, {},", entry.key, go::quote(path)))
         }

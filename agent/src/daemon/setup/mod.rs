@@ -22,7 +22,7 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 
 use super::config::options::{self, Options, limit_to_usize, parse_key};
-use super::config::{addresses, profile, secret_files, tags_file};
+use super::config::{addresses, paths, profile, secret_files, tags_file};
 use super::discovery::mdns;
 use super::log::console::{Console, Level};
 use super::log::form::LogFormat;
@@ -67,6 +67,7 @@ impl ReloadableSettings {
         }
 
         found.warn(addresses::bare_port_warnings(options));
+        found.warn(paths::tilde_warnings(options));
 
         let shell = found.ok_or_record(Invalid, Shell::parse(&options.handler_shell));
         let parse = |text: &String| found.ok_or_record(Invalid, HandlerSpec::parse(text, shell?));
