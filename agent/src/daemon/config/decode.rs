@@ -66,7 +66,7 @@ impl Decoder<'_> {
         let known = TABLE
             .iter()
             .filter(|entry| !entry.key.is_empty() && group_and_key(entry).0 == group);
-        for entry in known.clone() {
+        for entry in known {
             let key = group_and_key(entry).1;
             if let Some(value) = remove_ignoring_case(&mut object, key) {
                 let path = if group.is_empty() {
@@ -90,12 +90,7 @@ impl Decoder<'_> {
             let mut unknown: Vec<String> = object.into_iter().map(|(key, _)| key).collect();
             unknown.sort();
             for key in &unknown {
-                let about = match suggest(key, known.clone().map(|entry| group_and_key(entry).1)) {
-                    Some(meant) => format!("unknown key '{key}'; did you mean '{meant}'?"),
-                    None => {
-                        format!("unknown key '{key}'; see docs/configuration.md for the valid keys")
-                    }
-                };
+                let about = format!("unknown key '{key}'; {}", unknown_key_advice(group, key));
                 let keys = [group, key];
                 let keys = if group.is_empty() { &keys[1..] } else { &keys[..] };
                 self.causes.push(self.source.message_at_key(keys, &about));
@@ -246,6 +241,31 @@ pub(super) fn group_and_key(entry: &Entry) -> (&'static str, &'static str) {
     match entry.key.split_once('_') {
         Some((MDNS_KEY, key)) => (MDNS_KEY, key),
         _ => ("", entry.key),
+    }
+}
+
+/// Suggests the key that was meant. The name of a flag takes precedence over a similar spelling.
+fn unknown_key_advice(group: &str, key: &str) -> String {
+    let entries = || TABLE.iter().filter(|entry| !entry.key.is_empty());
+    let flag = format!("{group}-{key}").to_lowercase().replace('_', "-");
+    let flag = flag.trim_start_matches('-');
+    if let Some(entry) = entries().find(|entry| !flag.is_empty() && entry.flag == flag) {
+        let (its_group, meant) = group_and_key(entry);
+        return if its_group != group {
+            format!("did you mean '{meant}' in the object '{its_group}'?")
+        } else if matches!(entry.kind, OptionKind::Choice(_)) {
+            format!("did you mean '{meant}', with the opposite value?")
+        } else {
+            format!("did you mean '{meant}'?")
+        };
+    }
+
+    let known = entries()
+        .map(group_and_key)
+        .filter(|(its_group, _)| *its_group == group);
+    match suggest(key, known.map(|(_, key)| key)) {
+        Some(meant) => format!("did you mean '{meant}'?"),
+        None => "see docs/configuration.md for the valid keys".to_owned(),
     }
 }
 
