@@ -7,5 +7,6 @@ mod job_owner;
 mod join_hints;
 mod many_hosts;
 mod output;
+mod setup_errors;
 mod simulate;
 mod stray_arguments;
