@@ -5,8 +5,8 @@
 use super::options::{Entry, OptionKind, TABLE};
 
 /// The options that most clusters need. The help lists them first.
-const COMMON_OPTIONS: &str = "node_name bind advertise start_join retry_join tags event_handlers encrypt_key keyring_file \
-                      snapshot_path profile config-file config-dir rpc_addr log_level";
+const COMMON_OPTIONS: &str = "node_name bind advertise start_join retry_join tags event_handlers encrypt_key \
+    encrypt_key_file keyring_file snapshot_path rejoin_after_leave profile config-file config-dir rpc_addr log_level";
 
 /// The heading of each group, and its options by key, or by flag if they have no key.
 const GROUPS: [(&str, &str); 10] = [
