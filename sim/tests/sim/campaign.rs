@@ -23,6 +23,8 @@ use fyrd_sim::Fallback;
 use fyrd_sim::campaign::{self, HostPlan, Outcome, Plan, Role, Theft, Trouble};
 use fyrd_sim::thief::Tactic;
 
+use crate::support::chosen_seeds;
+
 pub(crate) const FIXED_SEEDS: Range<u64> = 0..200;
 
 type HasFeature = fn(&Plan) -> bool;
@@ -180,19 +182,6 @@ pub(crate) fn run_seeds(seeds: Range<u64>) -> Vec<Outcome> {
 /// Runs one world, and names its seed if it panics.
 fn run(seed: u64) -> Outcome {
     std::panic::catch_unwind(|| campaign::run(seed)).unwrap_or_else(|_| panic!("seed {seed} has panicked"))
-}
-
-/// The seeds in `FYRD_SEEDS`: a range such as `20..40`, or a number of seeds from `first` on.
-pub(crate) fn chosen_seeds(first: u64) -> Option<Range<u64>> {
-    let text = std::env::var("FYRD_SEEDS").ok()?;
-    let number = |part: &str| -> u64 {
-        part.parse()
-            .unwrap_or_else(|_| panic!("FYRD_SEEDS={text} must be a number, or a range such as 20..40"))
-    };
-    Some(match text.split_once("..") {
-        Some((start, end)) => number(start)..number(end),
-        None => first..first + number(&text),
-    })
 }
 
 pub(crate) fn assert_no_findings(outcomes: &[Outcome]) {

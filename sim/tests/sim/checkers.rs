@@ -14,7 +14,7 @@ use fyrd_sim::check::{
 use fyrd_sim::fault::Fault;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
-use crate::secs;
+use crate::support::{secs, user_event};
 
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const NEW_KEY: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
@@ -65,11 +65,7 @@ fn finding_for_bug(
 }
 
 fn send_event(world: &mut World, host: HostId) {
-    let event = Command::UserEvent {
-        name: "deploy".to_owned(),
-        payload: b"hidden".to_vec(),
-        coalesce: false,
-    };
+    let event = user_event("deploy", b"hidden");
     assert_eq!(world.ask(host, event), Answer::Done);
 }
 

@@ -11,7 +11,7 @@ use fyrd_core::serf::{Answer, Command, MAX_RECENT_INTENTS, MemberStatus};
 use fyrd_core::wire::{Dead, JoinIntent, LeaveIntent, Message, SerfMessage};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-use crate::secs;
+use crate::support::secs;
 
 /// Each known bug with its regression tests, as `file: test`.
 const KNOWN_BUGS: &[(&str, &[&str])] = &[
@@ -45,14 +45,14 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     (
         "mb#358: an incarnation of u32::MAX evicts a node for good",
         &[
-            "sim/tests/sim/hostile.rs: no_forged_incarnation_evicts_or_silences_a_node",
-            "sim/tests/sim/hostile.rs: repeated_forged_deaths_do_not_exhaust_a_nodes_incarnations",
+            "sim/tests/sim/membership/hostile.rs: no_forged_incarnation_evicts_or_silences_a_node",
+            "sim/tests/sim/membership/hostile.rs: repeated_forged_deaths_do_not_exhaust_a_nodes_incarnations",
         ],
     ),
     (
         "a Lamport time near 2^64 makes all later events too old",
         &[
-            "sim/tests/sim/hostile.rs: a_huge_forged_lamport_time_does_not_block_later_messages",
+            "sim/tests/sim/membership/hostile.rs: a_huge_forged_lamport_time_does_not_block_later_messages",
             "core/src/serf/lamport.rs: a_lamport_time_far_above_the_limit_is_rejected",
         ],
     ),
@@ -76,9 +76,9 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     (
         "mb#222, serf#605: partitions that outlast the dead-gossip window never heal",
         &[
-            "sim/tests/sim/membership.rs: a_partition_of_equal_halves_heals_by_the_reconnect_rule",
+            "sim/tests/sim/membership/member_list.rs: a_partition_of_equal_halves_heals_by_the_reconnect_rule",
             "tests/agent/network/faults.rs: a_two_minute_partition_heals_without_leaks",
-            "sim/tests/sim/snapshot.rs: two_sides_that_forgot_each_other_meet_again_through_their_seeds",
+            "sim/tests/sim/rejoin/snapshot.rs: two_sides_that_forgot_each_other_meet_again_through_their_seeds",
         ],
     ),
     (
@@ -103,7 +103,9 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     ),
     (
         "indirect pings are relayed to any address",
-        &["sim/tests/sim/hostile.rs: pings_and_responses_are_relayed_to_members_alone_and_within_a_rate"],
+        &[
+            "sim/tests/sim/membership/hostile.rs: pings_and_responses_are_relayed_to_members_alone_and_within_a_rate",
+        ],
     ),
     (
         "serf#148: the RPC token comes late and in the open",
@@ -119,28 +121,28 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     ),
     (
         "mb#299, mb#243: membership traffic starves user events",
-        &["sim/tests/sim/serf.rs: a_mass_join_does_not_starve_user_events"],
+        &["sim/tests/sim/events/delivery.rs: a_mass_join_does_not_starve_user_events"],
     ),
     (
         "serf#269, consul#916: one half-detached node makes others flap",
         &[
-            "sim/tests/sim/membership.rs: a_node_with_heavy_packet_loss_gets_no_healthy_member_declared_failed",
-            "sim/tests/sim/isolation.rs: hosts_with_blocked_io_rarely_declare_healthy_ones_failed",
+            "sim/tests/sim/membership/member_list.rs: a_node_with_heavy_packet_loss_gets_no_healthy_member_declared_failed",
+            "sim/tests/sim/failures/isolation.rs: hosts_with_blocked_io_rarely_declare_healthy_ones_failed",
             "tests/agent/network/faults.rs: one_way_link_failures_cause_no_lasting_failure",
         ],
     ),
     (
         "serf#359, #604: members stuck in leaving; a failed broadcast aborts the leave",
         &[
-            "sim/tests/sim/membership.rs: a_leave_completes_without_peers_or_when_all_peers_are_dead",
-            "sim/tests/sim/membership.rs: a_pending_join_does_not_undo_a_leave",
+            "sim/tests/sim/membership/member_list.rs: a_leave_completes_without_peers_or_when_all_peers_are_dead",
+            "sim/tests/sim/membership/member_list.rs: a_pending_join_does_not_undo_a_leave",
         ],
     ),
     (
         "mb#157, consul#6897: the same name at a new address is blocked",
         &[
-            "sim/tests/sim/membership.rs: a_member_that_left_can_rejoin_at_another_address",
-            "sim/tests/sim/address_changes.rs: a_host_that_crashes_and_comes_back_elsewhere_is_alive_within_seconds",
+            "sim/tests/sim/membership/member_list.rs: a_member_that_left_can_rejoin_at_another_address",
+            "sim/tests/sim/membership/address_changes.rs: a_host_that_crashes_and_comes_back_elsewhere_is_alive_within_seconds",
         ],
     ),
     (

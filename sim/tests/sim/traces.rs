@@ -17,7 +17,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::campaign::{FIXED_SEEDS, assert_no_findings, chosen_seeds, run_seeds};
+use crate::campaign::{FIXED_SEEDS, assert_no_findings, run_seeds};
+use crate::support::chosen_seeds;
 
 const HEADING: &str = "\
 # The traces of the campaign's worlds: seed, steps, sum. sim/tests/sim/traces.rs writes and compares this file.

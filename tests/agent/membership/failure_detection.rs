@@ -1,4 +1,4 @@
-//! Failure detection with real processes. `sim/tests/sim/refused_connections.rs` and `stalls.rs` check the timing, and
+//! Failure detection with real processes. `sim/tests/sim/failures/refused_connections.rs` and `stalls.rs` check the timing, and
 //! that slow, partitioned, restarted or firewalled members are not declared failed.
 
 use std::net::UdpSocket;

@@ -1,5 +1,5 @@
 //! Hosts that join through one DNS name but form separate clusters, because it resolved differently for them.
-//! `sim/tests/sim/cluster_merging.rs` checks the timing.
+//! `sim/tests/sim/rejoin/cluster_merging.rs` checks the timing.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Address changes and name conflicts in a cluster with Serf. `sim/tests/sim/address_changes.rs` checks the timing.
+//! Address changes and name conflicts in a cluster with Serf. `sim/tests/sim/membership/address_changes.rs` checks the timing.
 
 use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually, run_in_parallel, wait_all_alive};
 

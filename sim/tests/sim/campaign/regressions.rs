@@ -18,19 +18,7 @@ use fyrd_sim::fault::Fault;
 use fyrd_sim::link::Link;
 use fyrd_sim::{Disk, Fallback, HostId, World, WorldConfig};
 
-use crate::secs;
-
-fn millis(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-fn event() -> Command {
-    Command::UserEvent {
-        name: "deploy".to_owned(),
-        payload: Vec::new(),
-        coalesce: false,
-    }
-}
+use crate::support::{millis, secs, user_event};
 
 fn nat_address(last: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, last], 40_000))
@@ -128,7 +116,7 @@ fn a_guest_that_restarts_just_after_a_failure_still_gossips() {
     assert_eq!(watch.findings(), []);
 
     // A repair would deliver the event within seconds.
-    world.ask(guest, event());
+    world.ask(guest, user_event("deploy", ""));
     world.run_for(millis(100));
     for &host in &hosts[..3] {
         assert_eq!(world.host(host).user_events().len(), 1, "{host:?}");
@@ -180,7 +168,7 @@ fn the_clock_checker_ignores_replies_that_a_gateway_relays() {
     world.tap();
 
     world.plant(Fault::StopGossip(guest));
-    world.command(guest, event());
+    world.command(guest, user_event("deploy", ""));
     let targets = vec![JoinTarget {
         name: None,
         addr: world.node(guest).address(),
@@ -478,11 +466,7 @@ fn a_member_that_has_missed_a_move_is_told_when_the_old_address_comes_back() {
 #[test]
 fn a_host_that_restarts_alone_with_a_new_key_still_gets_the_events_that_it_missed() {
     let key = |byte| fyrd_keys::Key::from_bytes(fyrd_keys::Cipher::Aes256Gcm, &[byte; 32]).ok();
-    let named = |name: &str| Command::UserEvent {
-        name: name.to_owned(),
-        payload: Vec::new(),
-        coalesce: false,
-    };
+    let named = |name: &str| user_event(name, "");
     for sends in [false, true] {
         let (mut world, hosts) = cluster(
             WorldConfig {
@@ -529,7 +513,7 @@ fn a_host_that_restarts_alone_with_a_new_key_still_gets_the_events_that_it_misse
 fn a_replay_just_after_a_long_burst_is_in_order() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 3);
     for _ in 0..600 {
-        world.ask(hosts[0], event());
+        world.ask(hosts[0], user_event("deploy", ""));
         world.run_for(millis(20));
     }
     world.run_for(secs(5));
@@ -595,11 +579,7 @@ fn a_host_returns_to_its_address_within_a_minute_after_several_outages() {
 /// A reference to a predecessor has 16 bits of its hash, so a receiver can mistake another event for it.
 #[test]
 fn an_event_is_overtaken_only_if_a_concurrent_one_has_its_hash() {
-    let deploy = |payload: &str| Command::UserEvent {
-        name: "deploy".to_owned(),
-        payload: payload.into(),
-        coalesce: false,
-    };
+    let deploy = |payload: &str| user_event("deploy", payload);
     let reference = |payload: &str| Previous::naming(1, "deploy", payload.as_bytes());
     let mut payloads = (0..u32::MAX).map(|number| number.to_string());
     let colliding = payloads.find(|payload| reference(payload) == reference("v1"));

@@ -10,7 +10,7 @@ use fyrd_sim::fault::Fault;
 use fyrd_sim::{HostId, World, WorldConfig};
 
 use super::{cluster, has_current_entry};
-use crate::secs;
+use crate::support::secs;
 
 const SUBJECT: HostId = HostId(0);
 const OBSERVER: HostId = HostId(1);

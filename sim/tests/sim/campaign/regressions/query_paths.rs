@@ -4,8 +4,8 @@ use fyrd_core::serf::{Command, MemberStatus, QueryParams};
 use fyrd_sim::check::{QueriesComplete, Watch};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-use super::{cluster, cluster_with_guest, millis};
-use crate::secs;
+use super::{cluster, cluster_with_guest};
+use crate::support::{millis, secs};
 
 /// Watches a cluster until its gateways, if it has any, must serve all guests.
 fn watch_until_settled(world: &mut World) -> Watch {

@@ -1,12 +1,11 @@
 //! A restart can replace an event's predecessor by another host's event (docs/internals/user-events.md#across-a-restart).
 
-use fyrd_core::serf::Command;
 use fyrd_sim::check::{InOrder, Watch};
 use fyrd_sim::fault::Fault;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-use super::{cluster, millis};
-use crate::secs;
+use super::cluster;
+use crate::support::{millis, secs, user_event};
 
 const SENDER: HostId = HostId(0);
 const RELAY: HostId = HostId(1);
@@ -53,11 +52,7 @@ impl Scenario {
     }
 
     fn send(&mut self, from: HostId, name: &str) {
-        let event = Command::UserEvent {
-            name: name.to_owned(),
-            payload: Vec::new(),
-            coalesce: false,
-        };
+        let event = user_event(name, "");
         self.world.command(from, event);
         self.watch.run_for(&mut self.world, secs(1));
     }

@@ -1,0 +1,371 @@
+//! A killed process is detected within seconds, because its host refuses connections. A member that is merely silent
+//! gets Serf's full suspicion timeout.
+
+use std::time::Duration;
+
+use fyrd_core::serf::MemberStatus;
+use fyrd_core::swim::profile::Profile;
+use fyrd_core::time::Time;
+use fyrd_sim::link::Link;
+use fyrd_sim::{HostId, World, WorldConfig};
+
+use crate::support::{millis, secs};
+
+/// A world with this profile. With `evidence`, refused connections count as evidence of a failure.
+fn world(seed: u64, profile: &str, evidence: bool) -> World {
+    let mut config = WorldConfig::new(seed);
+    config.profile = Profile::builtin(profile).expect("a profile");
+    if profile == "wan" {
+        config.link = Link::wan();
+    }
+    if !evidence {
+        config.profile.evidence_pause = Duration::ZERO;
+        config.profile.late_ack_max = Duration::ZERO;
+    }
+    World::new(config)
+}
+
+/// The number of times that any of these hosts reported another one failed.
+fn false_positives(world: &World, hosts: &[HostId]) -> usize {
+    world.failures(hosts, hosts).len()
+}
+
+/// How a host fails.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum FailureMode {
+    Killed,
+    PoweredOff,
+    Frozen,
+}
+
+/// Fails the last host. Returns the times until the first and the last peer declare it failed.
+fn detection_times(world: &mut World, hosts: &[HostId], mode: FailureMode) -> (Duration, Duration) {
+    world.run_for(secs(10));
+    let (&victim, rest) = hosts.split_last().expect("a host");
+    let at = world.now();
+    match mode {
+        FailureMode::Killed => world.crash(victim),
+        FailureMode::PoweredOff => world.vanish(victim),
+        FailureMode::Frozen => world.freeze(victim),
+    }
+
+    let known = |world: &World| world.all_see(rest, victim, MemberStatus::Failed);
+    assert!(world.run_until(secs(600), known), "never noticed");
+    let times = world.failures(rest, &[victim]);
+    assert_eq!(times.len(), rest.len(), "it fails once at each");
+    assert_eq!(false_positives(world, rest), 0, "and nobody else does");
+    let after = |at_host: Option<&Time>| at_host.map_or(Duration::ZERO, |time| time.since(at));
+    (after(times.iter().min()), after(times.iter().max()))
+}
+
+/// The first and last detection times of the median run among nine seeds, ranked by last detection.
+fn median_detection_times(
+    profile: &str,
+    count: usize,
+    loss: f64,
+    mode: FailureMode,
+    evidence: bool,
+) -> [Duration; 2] {
+    let mut runs: Vec<[Duration; 2]> = (1..=9)
+        .map(|seed| {
+            let mut world = world(seed, profile, evidence);
+            world.net.links.change_all(|link| *link = link.losing(loss));
+            let hosts = world.acquainted(count);
+            let (first, last) = detection_times(&mut world, &hosts, mode);
+            [last, first]
+        })
+        .collect();
+    runs.sort();
+    let [last, first] = runs[runs.len() / 2];
+    [first, last]
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_killed_process_is_detected_in_two_thirds_of_serfs_time() {
+    for (profile, count, loss) in [
+        ("lan", 2, 0.0),
+        ("lan", 3, 0.0),
+        ("lan", 10, 0.05),
+        ("lan", 60, 0.0),
+        ("wan", 5, 0.02),
+        ("wan", 30, 0.0),
+    ] {
+        let [with, without] = [true, false]
+            .map(|evidence| median_detection_times(profile, count, loss, FailureMode::Killed, evidence)[1]);
+        assert!(
+            with * 3 / 2 < without,
+            "{profile} {count} {loss}: {with:?}, {without:?}"
+        );
+    }
+}
+
+/// Changes a profile to Serf's behaviour, which ignores refused connections.
+fn as_serf(profile: &mut Profile) {
+    profile.late_ack_max = Duration::ZERO;
+    profile.evidence_pause = Duration::ZERO;
+    profile.repair_interval = Duration::ZERO;
+    profile.eager_share = 0;
+    profile.probe_turns = false;
+    profile.refinements.notices_pauses = false;
+    profile.refinements.minds_silence = false;
+}
+
+/// A cluster whose first `fyrds` members use refusals as evidence, while the others behave as Serf.
+fn mixed_cluster(world: &mut World, count: usize, fyrds: usize) -> Vec<HostId> {
+    let mut hosts: Vec<HostId> = Vec::new();
+    for number in 0..count {
+        let host = world.add_with(&format!("n{number}"), |config| {
+            if number >= fyrds {
+                as_serf(&mut config.profile);
+            }
+        });
+        if let Some(&first) = hosts.first() {
+            world.join_without_replay(host, first);
+        }
+        hosts.push(host);
+    }
+
+    assert!(world.run_until(secs(300), |world| world.all_alive(&hosts)));
+    // Long enough for some probes.
+    world.run_for(secs(100));
+    hosts
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_few_fyrd_members_speed_up_detection_in_a_serf_cluster() {
+    let cases = [("lan", 60, 2), ("wan", 4, 1), ("wan", 30, 1)];
+    let slow = cases.map(|(profile, count, fyrds)| {
+        let [with, without] = [fyrds, 0].map(|fyrds| {
+            let mut times = [1, 2, 3, 4, 5].map(|seed| {
+                let mut world = world(seed, profile, true);
+                let hosts = mixed_cluster(&mut world, count, fyrds);
+                detection_times(&mut world, &hosts, FailureMode::Killed).1
+            });
+            times.sort();
+            times
+        });
+        println!("{fyrds} of {count} on {profile}: {with:.1?}; {without:.1?}");
+        (with[2] * 3 / 2 >= without[2]).then_some((profile, count, fyrds))
+    });
+
+    assert_eq!(slow, [None; 3]);
+}
+
+/// The time until all detect a killed process, in a cluster of which half joined later.
+fn detection_time_after_growth(seed: u64, in_turns: bool) -> Duration {
+    let mut config = WorldConfig::new(seed);
+    config.profile.probe_turns = in_turns;
+    let mut world = World::new(config);
+    let mut hosts = world.cluster(10);
+    world.run_for(secs(20));
+    for number in 0..10 {
+        let host = world.add(&format!("late{number}"));
+        world.join_without_replay(host, hosts[0]);
+        hosts.push(host);
+    }
+    assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
+    let (_, last) = detection_times(&mut world, &hosts, FailureMode::Killed);
+    last
+}
+
+#[test]
+#[ignore = "slow"]
+fn coordinated_probing_reaches_a_killed_member_within_two_intervals() {
+    // Two probe intervals, the pause between two refusals, and the wait for acks and neighbours.
+    let within = secs(2) + secs(2) + millis(500);
+    let late = |in_turns| {
+        let times = (1..=150).map(|seed| detection_time_after_growth(seed, in_turns));
+        times.filter(|time| *time > within).count()
+    };
+
+    let [with, without] = [true, false].map(late);
+    assert_eq!(with, 0);
+    // Random probing leaves one member in 15 unprobed for that long, so about 10 are expected.
+    assert!(without > 2, "{without} late without turns");
+}
+
+#[test]
+#[ignore = "slow"]
+fn detecting_a_powered_off_or_paused_host_takes_about_as_long_as_with_serf() {
+    for (profile, count) in [("lan", 3), ("lan", 20), ("wan", 12)] {
+        for mode in [FailureMode::PoweredOff, FailureMode::Frozen] {
+            let [with, without] =
+                [true, false].map(|evidence| median_detection_times(profile, count, 0.0, mode, evidence)[1]);
+            let low = without.mul_f64(0.8);
+            let high = without.mul_f64(1.25);
+            assert!(
+                (low..high).contains(&with),
+                "{profile} {count} {mode:?}: {with:?}, {without:?}"
+            );
+        }
+    }
+}
+
+/// The measurements in docs/internals/membership.md#refused-connections-as-evidence.
+#[test]
+#[ignore = "manual"]
+fn table_of_detection_times() {
+    for profile in ["lan", "wan"] {
+        for count in [3, 10, 60, 1000] {
+            for loss in [0.0, 0.05] {
+                let [with, without] = [true, false].map(|evidence| {
+                    median_detection_times(profile, count, loss, FailureMode::Killed, evidence)
+                });
+                println!("| {profile} | {count} | {loss} | {with:.1?} | {without:.1?} |");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_process_restarted_in_place_within_two_seconds_never_fails() {
+    for (profile, count) in [("lan", 2), ("lan", 3), ("lan", 12), ("wan", 6)] {
+        for seed in 1..=4 {
+            let mut world = world(seed, profile, true);
+            let hosts = world.cluster(count);
+
+            // All of them in turn, the way an upgrade does it.
+            for &host in hosts.iter().chain(&hosts) {
+                world.crash(host);
+                world.run_for(millis(1990));
+                world.start(host);
+                let seed_host = hosts.iter().copied().find(|&other| other != host);
+                world.join_without_replay(host, seed_host.expect("another"));
+                world.run_for(secs(7) + millis(seed * 130));
+            }
+
+            world.run_for(secs(60));
+            assert!(world.all_alive(&hosts), "{profile} {count}, seed {seed}");
+            assert_eq!(
+                false_positives(&world, &hosts),
+                0,
+                "{profile} {count}, seed {seed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_host_that_refuses_one_sender_while_others_reach_it_never_fails() {
+    for (profile, count) in [("lan", 3), ("lan", 12), ("wan", 8)] {
+        for seed in 1..=4 {
+            let mut world = world(seed, profile, true);
+            let hosts = world.cluster(count);
+
+            let sender = hosts[1];
+            let target = hosts[0];
+            world.net.links.refuse(sender, target);
+            world.net.links.cut_one_way(sender, target);
+            world.run_for(secs(300));
+            assert_eq!(
+                false_positives(&world, &hosts),
+                0,
+                "{profile} {count}, seed {seed}"
+            );
+        }
+    }
+}
+
+/// Packets are lost. Now and then neither the ping nor the indirect ones reach the other host, so it is
+/// suspected. At this loss, it is declared failed in about 7 % of the worlds, and in 2 % even without refusals.
+#[test]
+#[ignore = "slow"]
+fn a_host_that_refuses_the_only_fyrd_member_is_rarely_declared_failed() {
+    let mut failed = Vec::new();
+    for seed in 1..=40 {
+        let mut world = world(seed, "wan", true);
+        world.net.links.change_all(|link| *link = link.losing(0.3));
+        let hosts = mixed_cluster(&mut world, 8, 1);
+
+        let sender = hosts[0];
+        let target = hosts[1];
+        world.net.links.refuse(sender, target);
+        world.net.links.cut_one_way(sender, target);
+        world.run_for(secs(300));
+        if false_positives(&world, &hosts) > 0 {
+            failed.push(seed);
+        }
+    }
+
+    assert!(failed.len() <= 7, "seeds {failed:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_host_whose_tcp_port_alone_is_closed_never_fails() {
+    for (profile, count) in [("lan", 2), ("lan", 3), ("lan", 12), ("wan", 8)] {
+        for seed in 1..=4 {
+            let mut world = world(seed, profile, true);
+            world.net.links.change_all(|link| *link = link.losing(0.1));
+            let hosts = world.cluster(count);
+            for &other in &hosts[1..] {
+                world.net.links.refuse(other, hosts[0]);
+            }
+            world.run_for(secs(300));
+            assert_eq!(
+                false_positives(&world, &hosts),
+                0,
+                "{profile} {count}, seed {seed}"
+            );
+        }
+    }
+}
+
+/// The link between two sites fails for less than the minimum suspicion timeout, and a middlebox resets the connections
+/// that it cannot forward. So each side sees the whole other site refuse. Only a host that is alone on its side is
+/// indistinguishable from a killed process.
+#[test]
+#[ignore = "slow"]
+fn connection_resets_during_a_short_partition_cause_no_false_failure() {
+    for (profile, count, cut_secs) in [("lan", 12, 3), ("lan", 60, 6), ("wan", 12, 25)] {
+        for isolated in [1, 2, 3, count / 2] {
+            for seed in 1..=4 {
+                let mut world = world(seed, profile, true);
+                let hosts = world.acquainted(count);
+                world.run_for(secs(20));
+
+                let (one, other) = hosts.split_at(isolated);
+                world.net.links.partition(one, other);
+                for &a in one {
+                    for &b in other {
+                        world.net.links.refuse(a, b);
+                        world.net.links.refuse(b, a);
+                    }
+                }
+                world.run_for(secs(cut_secs));
+                world.net.links.heal();
+
+                // Suspicions that are not refuted in time may run out later, as with Serf.
+                world.run_for(secs(1));
+                let subjects = if isolated == 1 { other } else { &hosts };
+                let found = world.failures(&hosts, subjects).len();
+                assert_eq!(found, 0, "{profile} {count}, {isolated} cut off, seed {seed}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_killed_agent_is_detected_early_once_the_other_refusing_members_are_back() {
+    let mut config = fyrd_sim::WorldConfig::new(1);
+    config.profile = fyrd_core::swim::profile::Profile::builtin("wan").expect("a profile");
+    let mut world = World::new(config);
+    let hosts = world.cluster(10);
+    world.run_for(secs(30));
+    for &host in &hosts[6..] {
+        world.crash(host);
+    }
+    world.run_for(secs(12));
+    assert_eq!(world.failures(&hosts[..6], &hosts), []);
+
+    for &host in &hosts[7..] {
+        world.start(host);
+        world.join_without_replay(host, hosts[0]);
+    }
+    // The suspicion itself lasts at least 30 s.
+    world.run_for(secs(15));
+    assert_eq!(world.failures(&hosts[..6], &hosts[6..7]).len(), 6);
+}

@@ -1,0 +1,7 @@
+//! Encryption, key rotation and host keys.
+
+mod encryption;
+mod host_keys;
+mod outsiders;
+mod replay;
+mod rotation;
