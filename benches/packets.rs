@@ -18,7 +18,7 @@ use fyrd_core::endpoint::{Config, Endpoint, Link};
 use fyrd_core::node::NodeConfig;
 use fyrd_core::swim::packet::PacketBuilder;
 use fyrd_core::swim::profile::Profile;
-use fyrd_core::swim::queue::{GossipQueue, Pace, Subject};
+use fyrd_core::swim::queue::{GossipQueue, MessageSelection, Subject};
 use fyrd_core::time::Time;
 use fyrd_core::wire::{
     Alive, Message, Scratch, decode_datagram, encode_tags, finish_datagram, write_datagram,
@@ -203,7 +203,7 @@ fn fill_and_seal(compress: bool) -> Batch {
         timed(|| {
             for _ in 0..PACKETS {
                 let mut packet = PacketBuilder::new(UDP_SIZE, OVERHEAD);
-                queue.fill(&mut packet, u32::MAX, Pace::ALL);
+                queue.fill(&mut packet, u32::MAX, MessageSelection::ALL);
                 out.clear();
                 out.resize(HEADROOM, 0);
                 write_datagram(&packet.finish(), compress, true, &mut out);

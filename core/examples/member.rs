@@ -28,7 +28,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use fyrd_core::endpoint::{Config, Endpoint, Framing, Link, LinkEvent, Output};
-use fyrd_core::envelope::{Assembly, Drawn, Nonce, Received, Unreadable};
+use fyrd_core::envelope::{Assembly, Nonce, NonceResult, Received, Unreadable};
 use fyrd_core::node::{Cause, CommandId, Effect, ExchangeId, Failure, Input, Node, NodeConfig, StreamId};
 use fyrd_core::serf::keyring;
 use fyrd_core::serf::{Answer, Command, Event, JoinTarget, QueryUpdate, Tags};
@@ -274,7 +274,7 @@ impl Member {
 }
 
 /// A nonce must never be reused with the same key, so each one comes from the operating system's random generator.
-fn nonce() -> Drawn {
+fn nonce() -> NonceResult {
     let mut nonce = Nonce::default();
     SysRng
         .try_fill_bytes(&mut nonce)

@@ -27,7 +27,11 @@ pub const MAX_WITNESSES: usize = 3;
 
 /// The maximum number of address conflicts that are checked at a time. Each check costs a few pings, and takes a probe
 /// timeout.
-pub const MAX_LOOKS: usize = 64;
+pub const MAX_ADDRESS_DISPUTES: usize = 64;
+
+// The released name.
+#[doc(hidden)]
+pub use MAX_ADDRESS_DISPUTES as MAX_LOOKS;
 
 /// The highest number of exchanges that one join runs at the same time.
 pub const MAX_PARALLEL_JOINS: usize = 8;

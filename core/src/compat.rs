@@ -7,9 +7,9 @@ use crate::addr::RawAddr;
 use crate::envelope::Mismatch;
 use crate::node::Node;
 use crate::serf::memory::Marks;
-use crate::serf::{self, Ask, LookedUp, QueryKey, Refusal, Serf};
+use crate::serf::{self, LookedUp, QueryKey, Refusal, Serf, SwimRequest};
 use crate::swim::delegate::{ExchangeId, StreamId};
-use crate::swim::gateway::via::{Home, Via};
+use crate::swim::gateway::via::{AnnouncedAddr, GuestAllocations};
 use crate::swim::members::Members;
 use crate::swim::queue::Token;
 use crate::swim::sites::SiteSettings;
@@ -89,11 +89,11 @@ impl Swim {
         self.require_check_before_join(knows_gateway);
     }
 
-    pub fn via(&self) -> Option<&Via> {
+    pub fn via(&self) -> Option<&GuestAllocations> {
         self.gateway_client()
     }
 
-    pub fn via_mut(&mut self) -> Option<&mut Via> {
+    pub fn via_mut(&mut self) -> Option<&mut GuestAllocations> {
         self.gateway_client_mut()
     }
 
@@ -101,7 +101,7 @@ impl Swim {
         self.set_tunnel_open(cx, gateway, is_open);
     }
 
-    pub fn take_home(&mut self) -> Option<Home> {
+    pub fn take_home(&mut self) -> Option<AnnouncedAddr> {
         self.take_address_change()
     }
 
@@ -178,7 +178,7 @@ impl Serf {
         self.set_address(addr, port);
     }
 
-    pub fn poll_ask(&mut self) -> Option<Ask> {
+    pub fn poll_ask(&mut self) -> Option<SwimRequest> {
         self.poll_swim_request()
     }
 

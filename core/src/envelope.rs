@@ -29,7 +29,11 @@ pub use replay::Stale;
 pub type Nonce = [u8; NONCE_LEN];
 
 /// A fresh nonce, or the error of the random generator. Without a nonce, no packet is encrypted.
-pub type Drawn = Result<Nonce, String>;
+pub type NonceResult = Result<Nonce, String>;
+
+// The released name.
+#[doc(hidden)]
+pub use NonceResult as Drawn;
 
 /// Adds the outer layers to the packets of one node, and removes them from the packets of its peers.
 #[derive(Debug)]
@@ -288,7 +292,7 @@ impl Envelope {
     /// packets are encrypted.
     pub fn close_datagram(
         &mut self,
-        nonce: impl FnOnce() -> Drawn,
+        nonce: impl FnOnce() -> NonceResult,
         plain: &[u8],
         crc: bool,
     ) -> Result<&[u8], String> {
@@ -312,7 +316,11 @@ impl Envelope {
     }
 
     /// Adds all layers to the first message of a stream.
-    pub fn close_request(&self, nonce: impl FnOnce() -> Drawn, plain: Vec<u8>) -> Result<Vec<u8>, String> {
+    pub fn close_request(
+        &self,
+        nonce: impl FnOnce() -> NonceResult,
+        plain: Vec<u8>,
+    ) -> Result<Vec<u8>, String> {
         let mut out = Vec::new();
         wire::put_label(&self.label, &mut out);
         let sealed = self.close_reply(nonce, plain)?;
@@ -325,7 +333,11 @@ impl Envelope {
 
     /// Adds all layers to the answer on a stream. The answer has no label header, but its encryption
     /// authenticates the label.
-    pub fn close_reply(&self, nonce: impl FnOnce() -> Drawn, plain: Vec<u8>) -> Result<Vec<u8>, String> {
+    pub fn close_reply(
+        &self,
+        nonce: impl FnOnce() -> NonceResult,
+        plain: Vec<u8>,
+    ) -> Result<Vec<u8>, String> {
         let plain = wire::finish_stream(plain, self.compress);
         match self.keyring() {
             Some(keyring) if self.step != EncryptionStep::Decrypts => keyring
@@ -384,7 +396,7 @@ impl Envelope {
 }
 
 /// Generates a nonce, with a timestamp if there is a replay window.
-fn timestamped_nonce(window: Option<&ReplayWindow>, nonce: impl FnOnce() -> Drawn) -> Drawn {
+fn timestamped_nonce(window: Option<&ReplayWindow>, nonce: impl FnOnce() -> NonceResult) -> NonceResult {
     let nonce = nonce()?;
     Ok(window.map_or(nonce, |window| window.stamp(nonce)))
 }
@@ -401,7 +413,7 @@ mod tests {
         Envelope::new(ring, label.as_bytes().to_vec(), true)
     }
 
-    fn nonce() -> Drawn {
+    fn nonce() -> NonceResult {
         Ok([1; NONCE_LEN])
     }
 

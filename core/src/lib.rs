@@ -12,7 +12,7 @@
 //! use std::net::SocketAddr;
 //!
 //! use fyrd_core::endpoint::{Config, Endpoint, Link, Output};
-//! use fyrd_core::envelope::{Drawn, Nonce};
+//! use fyrd_core::envelope::{NonceResult, Nonce};
 //! use fyrd_core::node::{CommandId, Effect, ExchangeId, Failure, NodeConfig, StreamId};
 //! use fyrd_core::serf::{Answer, Command, Event, JoinTarget};
 //! use fyrd_core::swim::profile::Profile;
@@ -21,7 +21,7 @@
 //! use rand::{TryRng, rngs::SysRng};
 //!
 //! /// No nonce may be used twice with one key.
-//! fn nonce() -> Drawn {
+//! fn nonce() -> NonceResult {
 //!     let mut nonce = Nonce::default();
 //!     SysRng.try_fill_bytes(&mut nonce).map_err(|error| error.to_string())?;
 //!     Ok(nonce)
@@ -96,7 +96,7 @@
 //! | to | use |
 //! | --- | --- |
 //! | configure a member | [`Config`](endpoint::Config), [`NodeConfig`](node::NodeConfig), [`Profile`](swim::profile::Profile) |
-//! | pass on the time and nonces | [`Time`](time::Time), [`Drawn`](envelope::Drawn) |
+//! | pass on the time and nonces | [`Time`](time::Time), [`NonceResult`](envelope::NonceResult) |
 //! | move bytes | [`Output`](endpoint::Output), [`Link`](endpoint::Link), [`Framing`](endpoint::Framing) |
 //! | join, leave, and send events and queries | [`Command`](serf::Command), [`Answer`](serf::Answer) |
 //! | receive events, and store state | [`Effect`](node::Effect), [`Event`](serf::Event), [`serf::memory`] |

@@ -39,7 +39,7 @@ use crate::node::commands::BroadcastWait;
 use crate::node::hold::OutputHold;
 use crate::node::leave::Leave;
 use crate::serf::memory::{MemberRecord, Record};
-use crate::serf::{Ask, Serf, Tags, tags};
+use crate::serf::{Serf, SwimRequest, Tags, tags};
 use crate::swim::{Shared, Swim};
 use crate::time::Time;
 use crate::wire::message::{Message, StreamMessage};
@@ -209,24 +209,24 @@ impl Node {
         self.continue_leave(now, &finished);
         self.announce_address_change(now);
 
-        while let Some(ask) = self.serf.poll_swim_request() {
-            match ask {
-                Ask::Join {
+        while let Some(request) = self.serf.poll_swim_request() {
+            match request {
+                SwimRequest::Join {
                     id,
                     targets,
                     ignore_old,
                 } => self
                     .swim
                     .join(&mut self.shared.at(now, &mut self.serf), id, targets, ignore_old),
-                Ask::Stream { to, message } => {
+                SwimRequest::Stream { to, message } => {
                     self.swim
                         .send_stream(&mut self.shared.at(now, &mut self.serf), to, &message)
                 }
-                Ask::Help { to, relay } => {
+                SwimRequest::Help { to, relay } => {
                     let cx = &mut self.shared.at(now, &mut self.serf);
                     self.swim.relay_if_unreachable(cx, &to, relay);
                 }
-                Ask::Record(name) => {
+                SwimRequest::Record(name) => {
                     if let Some(record) = self.member_record(now, &name) {
                         self.serf.record(|| record);
                     }

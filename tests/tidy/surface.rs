@@ -9,13 +9,17 @@
 //! FYRD_SURFACE=/tmp/all.txt cargo test --test tidy surface
 //! ```
 //!
+//! A renamed type keeps its released name as `#[doc(hidden)] pub use New as Old`. Signatures are then compared, and listed,
+//! with the released name.
+//!
 //! Types that macros make are read by their words, so their fields stand without types. The keys of profiles have a test of
 //! their own (`tests/released.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::LazyLock;
 
-use regex::Regex;
+use regex::{Captures, Regex};
 use syn::{
     Attribute, Field, Fields, FnArg, GenericArgument, ImplItem, Item, PathArguments, ReturnType, TraitItem,
     Type, UseTree, Visibility,
@@ -191,6 +195,23 @@ fn hidden_items_are_listed_only_if_they_were_released() {
     );
 }
 
+#[test]
+fn a_renamed_type_passes_only_with_a_re_export_of_that_type() {
+    let before = surface_of("pub struct Old; pub fn f(a: Option<Old>) {}", Scope::All);
+    for (re_export, argument, is_compatible) in [
+        ("#[doc(hidden)] pub use New as Old;", "New", true),
+        ("", "New", false),
+        ("#[doc(hidden)] use New as Old;", "New", false),
+        ("#[doc(hidden)] pub use Other as Old;", "New", false),
+        ("#[doc(hidden)] pub use New as Old;", "Other", false),
+    ] {
+        let text =
+            format!("pub struct New; pub struct Other; {re_export} pub fn f(a: Option<{argument}>) {{}}");
+        let after = surface_of(&text, Scope::All);
+        assert_eq!(before.is_subset(&after), is_compatible, "{text}");
+    }
+}
+
 fn surface_of(text: &str, scope: Scope) -> BTreeSet<String> {
     let mut library = Library::new("lib", scope);
     let items = syn::parse_file(text).expect("Rust").items;
@@ -264,6 +285,8 @@ struct Library {
     name: String,
     scope: Scope,
     modules: BTreeMap<Place, Module>,
+    /// The released name of each renamed item, by its new name.
+    released_names: BTreeMap<String, String>,
 }
 
 /// What a path names.
@@ -278,6 +301,7 @@ impl Library {
             name: name.to_owned(),
             scope,
             modules: BTreeMap::new(),
+            released_names: BTreeMap::new(),
         }
     }
 
@@ -317,6 +341,9 @@ impl Library {
                 Item::Use(item) => {
                     let is_shown = is_public(&item.vis) && self.scope.shows(&item.attrs);
                     module.add_use(&item.tree, &[], is_shown);
+                    if is_public(&item.vis) && is_hidden(&item.attrs) {
+                        self.add_released_names(&item.tree);
+                    }
                 }
                 item => module.add_item(&item, self.scope),
             }
@@ -324,12 +351,40 @@ impl Library {
         self.modules.insert(place, module);
     }
 
+    fn add_released_names(&mut self, tree: &UseTree) {
+        match tree {
+            UseTree::Rename(rename) => {
+                self.released_names
+                    .insert(rename.ident.to_string(), rename.rename.to_string());
+            }
+            UseTree::Path(path) => self.add_released_names(&path.tree),
+            UseTree::Group(group) => {
+                for tree in &group.items {
+                    self.add_released_names(tree);
+                }
+            }
+            UseTree::Name(_) | UseTree::Glob(_) => {}
+        }
+    }
+
     /// Every public item by each of its paths.
     fn surface(&self) -> BTreeSet<String> {
         let mut lines = BTreeSet::new();
         let root = vec![self.name.clone()];
         self.show_module(&self.name, &root, 0, &mut lines);
-        lines
+        lines.iter().map(|line| self.with_released_names(line)).collect()
+    }
+
+    /// Replaces the renamed types in the signature of a line. The item's own path stays.
+    fn with_released_names(&self, line: &str) -> String {
+        static WORD: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\w+").expect("a pattern"));
+
+        let (path, signature) = line.split_at(line.find([' ', '(']).unwrap_or(line.len()));
+        let signature = WORD.replace_all(signature, |word: &Captures<'_>| {
+            let released = self.released_names.get(&word[0]);
+            released.map_or(&word[0], String::as_str).to_owned()
+        });
+        format!("{path}{signature}")
     }
 
     fn show_module(&self, shown_as: &str, place: &Place, depth: usize, lines: &mut BTreeSet<String>) {

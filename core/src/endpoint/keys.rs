@@ -1,7 +1,7 @@
 //! Connects the [key management](crate::rotation) with the node and the keyring.
 
 use super::{Endpoint, Output, Queued};
-use crate::envelope::Drawn;
+use crate::envelope::NonceResult;
 use crate::rotation::{Context, Input, Manager, Shared};
 use crate::time::Time;
 
@@ -35,7 +35,7 @@ impl Endpoint {
         keys.manager.push(input);
     }
 
-    pub(super) fn run_key_management(&mut self, random: &mut dyn FnMut() -> Drawn) {
+    pub(super) fn run_key_management(&mut self, random: &mut dyn FnMut() -> NonceResult) {
         if self
             .keys
             .as_ref()
@@ -48,7 +48,7 @@ impl Endpoint {
     /// Calls `work` with the key manager, if there is one, and queues the outputs that it produces.
     pub(super) fn with_key_manager(
         &mut self,
-        random: &mut dyn FnMut() -> Drawn,
+        random: &mut dyn FnMut() -> NonceResult,
         work: impl FnOnce(&mut Manager, &mut Context<'_>),
     ) {
         if let Some(KeyManagement { manager, shared }) = self.keys.as_deref_mut() {

@@ -13,7 +13,7 @@ use fyrd_keys::{Fingerprint, Key, Keyring};
 use tracing::warn;
 
 use super::{Endpoint, Output, Queued};
-use crate::envelope::{Drawn, Received};
+use crate::envelope::{NonceResult, Received};
 use crate::node::{ExchangeId, Failure, StreamId};
 use crate::serf::host_keys::{Event, ticket};
 use crate::serf::keyring::MissedPrimaryKeyChange;
@@ -164,7 +164,7 @@ impl Endpoint {
     pub(super) fn encrypt_with_ticket(
         &mut self,
         message: TokenMessage,
-        nonce: &mut dyn FnMut() -> Drawn,
+        nonce: &mut dyn FnMut() -> NonceResult,
     ) -> Option<Output> {
         let label = self.envelope.label();
         let mut seal = |ticket, text: String| {

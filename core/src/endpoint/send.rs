@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use tracing::error;
 
 use super::{Endpoint, Link, Output, Queued, frames};
-use crate::envelope::Drawn;
+use crate::envelope::NonceResult;
 use crate::node::{Cause, Effect, Failure, Input};
 use crate::serf::Outgoing;
 use crate::swim::{Egress, PathTest};
@@ -18,7 +18,7 @@ impl Endpoint {
     ///
     /// `nonce` is called for each packet that is encrypted. A nonce that is used twice breaks the key, so draw them
     /// from the operating system. If `nonce` fails, the packet is not sent.
-    pub fn poll(&mut self, nonce: impl FnMut() -> Drawn) -> Option<Output> {
+    pub fn poll(&mut self, nonce: impl FnMut() -> NonceResult) -> Option<Output> {
         self.poll_filtered(nonce, Some)
     }
 
@@ -27,7 +27,7 @@ impl Endpoint {
     #[doc(hidden)]
     pub fn poll_filtered(
         &mut self,
-        mut nonce: impl FnMut() -> Drawn,
+        mut nonce: impl FnMut() -> NonceResult,
         mut filter: impl FnMut(Effect) -> Option<Effect>,
     ) -> Option<Output> {
         loop {
@@ -84,7 +84,7 @@ impl Endpoint {
 
     /// Queues the outputs that follow from state changes: tunnels and ports to open or close, key management,
     /// finished pings, and route lookups.
-    fn queue_state_changes(&mut self, random: &mut dyn FnMut() -> Drawn) {
+    fn queue_state_changes(&mut self, random: &mut dyn FnMut() -> NonceResult) {
         let queue = &mut self.queue;
         self.tunnels.sync_with_node(self.node.wanted_tunnels(), |output| {
             queue.push_back(Queued::Ready(output))
@@ -106,7 +106,12 @@ impl Endpoint {
         }
     }
 
-    fn encrypt(&mut self, effect: Effect, by: Egress, nonce: &mut dyn FnMut() -> Drawn) -> Option<Output> {
+    fn encrypt(
+        &mut self,
+        effect: Effect,
+        by: Egress,
+        nonce: &mut dyn FnMut() -> NonceResult,
+    ) -> Option<Output> {
         match effect {
             Effect::Send { to, plain, crc } => Some(match self.envelope.close_datagram(nonce, &plain, crc) {
                 Ok(packet) => {

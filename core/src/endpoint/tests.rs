@@ -14,7 +14,7 @@ use std::time::Duration;
 use fyrd_keys::Keyring;
 
 use super::*;
-use crate::envelope::{Assembly, Drawn, Mismatch, Received, Sealed, Unreadable};
+use crate::envelope::{Assembly, Mismatch, NonceResult, Received, Sealed, Unreadable};
 use crate::node::Effect;
 use crate::node::{Cause, GatewayLimits, NodeConfig};
 use crate::serf::{Answer, JoinTarget};
@@ -35,7 +35,7 @@ fn at(seconds: u64) -> Time {
     Time::ZERO + Duration::from_secs(seconds)
 }
 
-fn nonce() -> Drawn {
+fn nonce() -> NonceResult {
     Ok([1; 12])
 }
 
@@ -119,7 +119,7 @@ fn run_join(joiner: &mut Endpoint, seed: &mut Endpoint) -> (usize, Vec<Rejection
     (poll_join_result(joiner, nonce), rejections)
 }
 
-fn poll_join_result(endpoint: &mut Endpoint, nonce: fn() -> Drawn) -> usize {
+fn poll_join_result(endpoint: &mut Endpoint, nonce: fn() -> NonceResult) -> usize {
     let answer = std::iter::from_fn(|| endpoint.poll(nonce)).find_map(|output| match output {
         Output::Node(Effect::Answer {
             answer: Answer::Joined { contacted, .. },

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::{GuestCounts, Node};
-use crate::swim::gateway::via::Via;
+use crate::swim::gateway::via::GuestAllocations;
 use crate::time::Time;
 
 impl Node {
@@ -73,7 +73,10 @@ impl Node {
     /// The gateways of this guest, the active one first. Each has `Some(id)` if it needs a TCP tunnel; a
     /// change of the id requests a new connection.
     pub(crate) fn wanted_tunnels(&self) -> impl Iterator<Item = (SocketAddr, Option<u32>)> + Clone {
-        self.swim.gateway_client().into_iter().flat_map(Via::carriers)
+        self.swim
+            .gateway_client()
+            .into_iter()
+            .flat_map(GuestAllocations::carriers)
     }
 
     /// Returns true if this guest accepts a datagram from `source` that the host `by` has relayed.

@@ -42,7 +42,7 @@ use std::time::Duration;
 
 use fyrd_keys::Keyring;
 
-use crate::envelope::Drawn;
+use crate::envelope::NonceResult;
 use crate::node::{Effect, Node};
 use crate::outbox::Outbox;
 use crate::serf::Event;
@@ -81,7 +81,7 @@ pub(crate) struct Context<'a> {
     pub node: &'a mut Node,
     pub ring: &'a mut Option<Keyring>,
     /// Returns cryptographically secure random bytes.
-    pub random: &'a mut dyn FnMut() -> Drawn,
+    pub random: &'a mut dyn FnMut() -> NonceResult,
     pub shared: &'a mut Shared,
 }
 

@@ -7,7 +7,7 @@ use super::measures::SerfMeasures;
 use crate::swim::formulas::retransmit_limit;
 use crate::swim::packet::PacketBuilder;
 use crate::swim::profile::Profile;
-use crate::swim::queue::{GossipQueue, Pace, Token};
+use crate::swim::queue::{GossipQueue, MessageSelection, Token};
 use crate::wire::SerfMessage;
 
 /// The type byte of memberlist's user message, which wraps every Serf message.
@@ -50,9 +50,11 @@ impl Broadcasts {
         self.queues().into_iter().all(GossipQueue::is_empty)
     }
 
-    /// Returns true if any queue has a broadcast that `pace` allows to be sent now.
-    pub fn has_due(&self, pace: Pace, limit: u32) -> bool {
-        self.queues().into_iter().any(|queue| queue.has_due(pace, limit))
+    /// Returns true if any queue has a broadcast that `selection` allows to be sent now.
+    pub fn has_due(&self, selection: MessageSelection, limit: u32) -> bool {
+        self.queues()
+            .into_iter()
+            .any(|queue| queue.has_due(selection, limit))
     }
 
     /// Returns the tokens of the broadcasts whose gossip has finished since the last call.
@@ -68,7 +70,7 @@ impl Broadcasts {
     pub fn fill(
         &mut self,
         packet: &mut PacketBuilder,
-        pace: Pace,
+        selection: MessageSelection,
         limit: u32,
         measures: &mut SerfMeasures,
     ) -> bool {
@@ -85,7 +87,7 @@ impl Broadcasts {
         queues.rotate_left(first);
         let mut has_overflowed = false;
         for queue in queues {
-            has_overflowed |= queue.fill(packet, limit, pace);
+            has_overflowed |= queue.fill(packet, limit, selection);
         }
 
         for length in packet.lengths().iter().skip(others) {
@@ -173,7 +175,7 @@ mod tests {
             let mut initials = String::new();
             for _ in 0..16 {
                 let mut packet = PacketBuilder::new(100, 0);
-                assert!(broadcasts.fill(&mut packet, Pace::ALL, 100, &mut measures));
+                assert!(broadcasts.fill(&mut packet, MessageSelection::ALL, 100, &mut measures));
                 initials.push(packet.finish()[0].into());
             }
             assert_eq!(initials, expected);

@@ -17,7 +17,7 @@ use super::keyring::{KeyRestriction, MissedPrimaryKeyChange};
 use super::measures::SerfMeasures;
 use super::memory::Record;
 use super::types::{Answer, CommandId, Effect, Event, Outgoing};
-use super::{Ask, NodeConfig, Timer};
+use super::{NodeConfig, SwimRequest, Timer};
 use crate::outbox::Outbox;
 use crate::swim::members::Facts;
 use crate::swim::packet::PacketBuilder;
@@ -46,7 +46,7 @@ pub(super) struct Context {
     /// The output queue for the driver. The SWIM layer puts its packets here, too.
     pub outgoing: Outbox<Outgoing>,
     /// Requests to the SWIM layer.
-    pub swim_requests: Outbox<Ask>,
+    pub swim_requests: Outbox<SwimRequest>,
     /// Messages that this node has addressed to itself, which bypass the network.
     pub loopback: Outbox<Vec<u8>>,
     /// The number of messages from peers that were refused.
@@ -152,7 +152,7 @@ impl Context {
             return;
         }
         let message = plain[1..].to_vec();
-        self.swim_requests.push_back(Ask::Stream { to, message });
+        self.swim_requests.push_back(SwimRequest::Stream { to, message });
     }
 
     /// Sends a user message by datagram if it fits one, and otherwise over a stream.

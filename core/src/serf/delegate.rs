@@ -23,7 +23,7 @@ use crate::swim::delegate::{Delegate, ExchangeId, JoinId, StreamId};
 use crate::swim::failure::Failure;
 use crate::swim::members::{Facts, Record, State};
 use crate::swim::packet::PacketBuilder;
-use crate::swim::queue::Pace;
+use crate::swim::queue::MessageSelection;
 use crate::time::Time;
 use crate::wire::previous::Predecessors;
 use crate::wire::ranges::Ranges;
@@ -333,27 +333,27 @@ impl Delegate for Serf {
         self.cx.broadcasts.is_empty()
     }
 
-    fn has_due(&self, pace: Pace) -> bool {
+    fn has_due(&self, selection: MessageSelection) -> bool {
         let limit = transmit_limit(&self.cx.config.profile, self.members.len());
-        self.cx.broadcasts.has_due(pace, limit)
+        self.cx.broadcasts.has_due(selection, limit)
     }
 
-    fn has_urgent(&self, pace: Pace) -> bool {
+    fn has_urgent(&self, selection: MessageSelection) -> bool {
         let limit = transmit_limit(&self.cx.config.profile, self.members.len());
         let broadcasts = &self.cx.broadcasts;
-        broadcasts.events.has_due(pace, limit) || broadcasts.queries.has_due(pace, limit)
+        broadcasts.events.has_due(selection, limit) || broadcasts.queries.has_due(selection, limit)
     }
 
-    fn has_priority(&self, pace: Pace) -> bool {
+    fn has_priority(&self, selection: MessageSelection) -> bool {
         let limit = transmit_limit(&self.cx.config.profile, self.members.len());
-        self.cx.broadcasts.intents.has_priority(pace, limit)
+        self.cx.broadcasts.intents.has_priority(selection, limit)
     }
 
-    fn fill(&mut self, packet: &mut PacketBuilder, pace: Pace) -> bool {
+    fn fill(&mut self, packet: &mut PacketBuilder, selection: MessageSelection) -> bool {
         let limit = transmit_limit(&self.cx.config.profile, self.members.len());
         self.cx
             .broadcasts
-            .fill(packet, pace, limit, &mut self.cx.measures)
+            .fill(packet, selection, limit, &mut self.cx.measures)
     }
 
     fn is_exchange_due(&mut self) -> bool {

@@ -82,7 +82,7 @@ use crate::wire::WireCoordinate;
 /// A request from the Serf layer to the SWIM layer, which the node forwards.
 #[derive(Debug)]
 #[doc(hidden)]
-pub enum Ask {
+pub enum SwimRequest {
     /// Exchange states with all of these nodes. [`Delegate::join_ended`](crate::swim::delegate::Delegate)
     /// reports the end.
     Join {
@@ -111,6 +111,10 @@ pub enum Ask {
     /// Write this member to the snapshot. The SWIM layer adds its incarnation.
     Record(Arc<str>),
 }
+
+// The released name.
+#[doc(hidden)]
+pub use SwimRequest as Ask;
 
 /// The timers of the Serf layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -304,7 +308,7 @@ impl Serf {
     }
 
     /// The next request for the SWIM layer.
-    pub(crate) fn poll_swim_request(&mut self) -> Option<Ask> {
+    pub(crate) fn poll_swim_request(&mut self) -> Option<SwimRequest> {
         while let Some(message) = self.cx.loopback.pop_front() {
             self.user_message(self.cx.now, &message[1..]);
         }

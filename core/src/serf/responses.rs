@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rand::seq::IndexedRandom;
 use tracing::{debug, warn};
 
-use super::Ask;
+use super::SwimRequest;
 use super::broadcasts::{user_message, wrap_encoded};
 use super::context::Context;
 use super::members::{MemberEntry, MemberList};
@@ -184,7 +184,7 @@ impl OpenQuery {
         // because a retry fetches the response on another path.
         if relay.is_some() || !self.accepts_status {
             let to = Arc::clone(asker);
-            cx.swim_requests.push_back(Ask::Help { to, relay });
+            cx.swim_requests.push_back(SwimRequest::Help { to, relay });
         }
     }
 
@@ -226,7 +226,7 @@ pub(super) fn can_relay(cx: &Context, member: &MemberEntry) -> bool {
 
 /// Sends a user message to a member, and also through a relay if this node is known not to reach the member.
 pub(super) fn send_direct(cx: &mut Context, to: &Facts, message: Vec<u8>) {
-    cx.swim_requests.push_back(Ask::Help {
+    cx.swim_requests.push_back(SwimRequest::Help {
         to: Arc::clone(&to.name),
         relay: Some(relay_message((&to.addr, to.port), &to.name, &message[1..])),
     });

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::broadcasts::USER_MESSAGE_TYPE;
 use super::host_keys;
 use super::memory::{Keeper, MemberRecord, Memory, Record};
-use super::{Answer, Ask, Effect, Event, NodeConfig, Outgoing, QueryUpdateKind, Serf, Tags, tags};
+use super::{Answer, Effect, Event, NodeConfig, Outgoing, QueryUpdateKind, Serf, SwimRequest, Tags, tags};
 use crate::addr::RawAddr;
 use crate::swim::delegate::{Contact, Delegate, JoinId};
 use crate::swim::members::{Facts, State};
@@ -341,13 +341,13 @@ impl TestNode {
     }
 
     fn collect(&mut self) {
-        let asks: Vec<Ask> = std::iter::from_fn(|| self.serf.poll_swim_request()).collect();
+        let requests: Vec<SwimRequest> = std::iter::from_fn(|| self.serf.poll_swim_request()).collect();
         while let Some(output) = self.serf.poll_outgoing() {
             let line = self.describe_output(&output);
             self.lines.push(line);
         }
-        for ask in asks {
-            let line = self.describe_ask(ask);
+        for request in requests {
+            let line = self.describe_request(request);
             self.lines.extend(line);
         }
 
@@ -432,16 +432,20 @@ impl TestNode {
         }
     }
 
-    fn describe_ask(&mut self, ask: Ask) -> Option<String> {
-        Some(match ask {
-            Ask::Record(name) => self.store(Record::Member(self.serf.member_record(self.now, &name)?)),
-            Ask::Stream { to, message } => self.describe_sent(&format!("tcp {}", name_of(to)), &message),
-            Ask::Help { to, relay: None } => format!("fallback for {to}: none"),
-            Ask::Help {
+    fn describe_request(&mut self, request: SwimRequest) -> Option<String> {
+        Some(match request {
+            SwimRequest::Record(name) => {
+                self.store(Record::Member(self.serf.member_record(self.now, &name)?))
+            }
+            SwimRequest::Stream { to, message } => {
+                self.describe_sent(&format!("tcp {}", name_of(to)), &message)
+            }
+            SwimRequest::Help { to, relay: None } => format!("fallback for {to}: none"),
+            SwimRequest::Help {
                 to,
                 relay: Some(relay),
             } => format!("fallback for {to}: {}", describe_message(&relay[1..])),
-            Ask::Join {
+            SwimRequest::Join {
                 id,
                 targets,
                 ignore_old,

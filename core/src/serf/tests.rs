@@ -14,7 +14,7 @@ use crate::swim::delegate::Delegate;
 use crate::swim::members::State;
 use crate::swim::packet::PacketBuilder;
 use crate::swim::profile::Profile;
-use crate::swim::queue::Pace;
+use crate::swim::queue::MessageSelection;
 use crate::swim::testing::{alive, start};
 use crate::wire::message::{Dead, Message};
 use crate::wire::{JoinIntent, LeaveIntent, PushPullState, Query, SerfMessage, UserEvent};
@@ -260,7 +260,7 @@ fn a_request_to_one_member_is_sent_directly_and_not_gossiped() {
 
     // If the member is unreachable, another member relays the request.
     let second_way = std::iter::from_fn(|| asker.poll_swim_request()).find_map(|ask| match ask {
-        Ask::Help { to, relay } => Some((to, relay?)),
+        SwimRequest::Help { to, relay } => Some((to, relay?)),
         _ => None,
     });
     let (to, relay) = second_way.expect("a second way");

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::addr::RawAddr;
 use crate::swim::failure::Failure;
 use crate::swim::gossip::packet::PacketBuilder;
-use crate::swim::gossip::queue::Pace;
+use crate::swim::gossip::queue::MessageSelection;
 use crate::swim::members::{Facts, Record, State};
 use crate::time::Time;
 
@@ -134,19 +134,19 @@ pub trait Delegate {
     fn user_message(&mut self, now: Time, bytes: &[u8]);
     /// Returns true if the delegate has no broadcast to send.
     fn is_quiet(&self) -> bool;
-    /// Returns true if the delegate has a queued broadcast that `pace` selects, by transmit count and gossip target.
-    fn has_due(&self, pace: Pace) -> bool;
+    /// Returns true if the delegate has a queued broadcast that `selection` includes, by transmit count and gossip target.
+    fn has_due(&self, selection: MessageSelection) -> bool;
     /// Like [`Delegate::has_due`], but only for urgent broadcasts, which membership updates must not delay.
-    fn has_urgent(&self, _pace: Pace) -> bool {
+    fn has_urgent(&self, _pace: MessageSelection) -> bool {
         false
     }
     /// Like [`Delegate::has_due`], but only for membership updates that are marked as priority.
     #[doc(hidden)]
-    fn has_priority(&self, _pace: Pace) -> bool {
+    fn has_priority(&self, _pace: MessageSelection) -> bool {
         false
     }
     /// Fills the rest of a packet with broadcasts of the delegate. Returns true if a broadcast did not fit.
-    fn fill(&mut self, packet: &mut PacketBuilder, pace: Pace) -> bool;
+    fn fill(&mut self, packet: &mut PacketBuilder, selection: MessageSelection) -> bool;
     /// Returns true if this node should exchange states with the next Fyrd member that answers, because it
     /// may have missed events that will soon be too old. After a true result, the next result is false.
     fn is_exchange_due(&mut self) -> bool;
@@ -334,10 +334,10 @@ impl Delegate for RecordingDelegate {
     fn is_quiet(&self) -> bool {
         true
     }
-    fn has_due(&self, _: Pace) -> bool {
+    fn has_due(&self, _: MessageSelection) -> bool {
         false
     }
-    fn fill(&mut self, _: &mut PacketBuilder, _: Pace) -> bool {
+    fn fill(&mut self, _: &mut PacketBuilder, _: MessageSelection) -> bool {
         false
     }
     fn is_exchange_due(&mut self) -> bool {

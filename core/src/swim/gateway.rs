@@ -2,11 +2,15 @@
 //! (docs/internals/protocol.md#a25-gateways).
 
 pub use super::path::address::{LocalAddress, Obstacle, Reach, Reachability, Relay};
-pub use super::path::server::{Gateway, GatewayLimits, GuestCounts};
+pub use super::path::gateway::{Gateway, GatewayLimits, GuestCounts};
 
 /// The announcement of a guest's move to another gateway.
 pub mod calls {
-    pub use crate::swim::reach::own_move::Calls;
+    pub use crate::swim::reach::own_move::MoveNotices;
+
+    // The released name.
+    #[doc(hidden)]
+    pub use MoveNotices as Calls;
 }
 
 /// The connectivity check, which shows whether a host needs a gateway.
@@ -19,5 +23,9 @@ pub mod need {
 
 /// The gateways of a guest.
 pub mod via {
-    pub use crate::swim::path::client::{Home, Via};
+    pub use crate::swim::path::guest::{AnnouncedAddr, GuestAllocations};
+
+    // The released names.
+    #[doc(hidden)]
+    pub use {AnnouncedAddr as Home, GuestAllocations as Via};
 }

@@ -15,9 +15,9 @@ use super::gossip::queue::Token;
 use super::members::{Members, Record};
 use super::path::Path;
 use super::path::address::{AddressSelector, LocalAddress};
-use super::path::client::{Home, Via};
+use super::path::gateway::Gateway;
+use super::path::guest::{AnnouncedAddr, GuestAllocations};
 use super::path::local::Nearby;
-use super::path::server::Gateway;
 use super::pending::Exchange;
 use super::sites::SiteSettings;
 use super::{Context, Shared};
@@ -87,7 +87,7 @@ impl Swim {
         id: ExchangeId,
         result: Result<Option<&StreamMessage<'_>>, Failure>,
     ) {
-        let exchange = cx.questions.close_exchange(id);
+        let exchange = cx.pending_requests.close_exchange(id);
         // A member list that was only read may come from another cluster. Such a reply must not count as the
         // end of a silence, which would extend the suspicions of dead members.
         if matches!(result, Ok(Some(_))) && !matches!(exchange, Some(Exchange::Survey(_))) {
@@ -185,12 +185,12 @@ impl Swim {
     }
 
     /// This node's allocations at gateways, if it has or requests any.
-    pub(crate) fn gateway_client(&self) -> Option<&Via> {
+    pub(crate) fn gateway_client(&self) -> Option<&GuestAllocations> {
         self.path.address_selector.gateway_client()
     }
 
     /// Like [`Swim::gateway_client`], but mutable, so that the caller can report relayed packets.
-    pub(crate) fn gateway_client_mut(&mut self) -> Option<&mut Via> {
+    pub(crate) fn gateway_client_mut(&mut self) -> Option<&mut GuestAllocations> {
         self.path.address_selector.gateway_client_mut()
     }
 
@@ -200,7 +200,7 @@ impl Swim {
     }
 
     /// The new address that this node has to announce, if it has changed since the last call.
-    pub(crate) fn take_address_change(&mut self) -> Option<Home> {
+    pub(crate) fn take_address_change(&mut self) -> Option<AnnouncedAddr> {
         self.path.address_selector.take_new_address()
     }
 
@@ -235,7 +235,7 @@ impl Swim {
         reply: &[u8],
     ) -> Option<(ExchangeId, SocketAddr, Vec<u8>)> {
         self.gateway_client()?
-            .send_back(&mut shared.questions, stream, reply)
+            .send_back(&mut shared.pending_requests, stream, reply)
     }
 
     /// With `is_ending` true, tells this gateway's guests to fail over to other gateways. With false, returns

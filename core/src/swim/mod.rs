@@ -77,8 +77,8 @@ use crate::swim::local_health::slowness::HostLag;
 use crate::swim::measures::SwimMeasures;
 use crate::swim::members::pool::FactsPool;
 use crate::swim::members::{Facts, Members};
-use crate::swim::path::client::Home;
-use crate::swim::pending::{Exchange, Questions};
+use crate::swim::path::guest::AnnouncedAddr;
+use crate::swim::pending::{Exchange, PendingRequests};
 use crate::swim::profile::Profile;
 use crate::swim::timers::Timers;
 use crate::time::Time;
@@ -155,7 +155,7 @@ pub struct Shared {
     config: SwimConfig,
     rng: Xoshiro256PlusPlus,
     timers: Timers,
-    questions: Questions,
+    pending_requests: PendingRequests,
     slowness: HostLag,
     peer_errors: PeerErrors,
     measures: SwimMeasures,
@@ -171,7 +171,7 @@ impl Shared {
             rng: Xoshiro256PlusPlus::seed_from_u64(config.seed),
             config,
             timers: Timers::default(),
-            questions: Questions::default(),
+            pending_requests: PendingRequests::default(),
             slowness: HostLag::default(),
             peer_errors: PeerErrors::default(),
             measures: SwimMeasures::default(),
@@ -187,7 +187,7 @@ impl Shared {
             config: &self.config,
             rng: &mut self.rng,
             timers: &mut self.timers,
-            questions: &mut self.questions,
+            pending_requests: &mut self.pending_requests,
             slowness: &mut self.slowness,
             peer_errors: &mut self.peer_errors,
             measures: &mut self.measures,
@@ -198,7 +198,7 @@ impl Shared {
     }
 
     /// Changes the address that this node announces.
-    pub fn move_to(&mut self, (addr, port): Home) {
+    pub fn move_to(&mut self, (addr, port): AnnouncedAddr) {
         let facts = &mut self.config.facts;
         facts.addr = addr;
         facts.port = port;
@@ -235,7 +235,7 @@ impl Shared {
             ("swim timers", self.timers.len()),
             ("troubles", self.peer_errors.repeats.remembered()),
         ];
-        own.into_iter().chain(self.questions.lengths())
+        own.into_iter().chain(self.pending_requests.lengths())
     }
 }
 
@@ -246,7 +246,7 @@ pub struct Context<'a> {
     config: &'a SwimConfig,
     rng: &'a mut Xoshiro256PlusPlus,
     timers: &'a mut Timers,
-    questions: &'a mut Questions,
+    pending_requests: &'a mut PendingRequests,
     slowness: &'a mut HostLag,
     peer_errors: &'a mut PeerErrors,
     measures: &'a mut SwimMeasures,
@@ -321,7 +321,7 @@ impl Context<'_> {
             exchange,
             Exchange::UserMessage(_) | Exchange::PortCheck(_) | Exchange::FollowUp
         );
-        let id = self.questions.open_exchange(exchange);
+        let id = self.pending_requests.open_exchange(exchange);
         self.delegate.exchange(id, to, plain, expect_reply, timeout);
     }
 

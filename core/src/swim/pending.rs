@@ -115,7 +115,7 @@ pub enum Exchange {
 
 /// All pings and exchanges that wait for an answer.
 #[derive(Debug, Default)]
-pub struct Questions {
+pub struct PendingRequests {
     last_seq_no: u32,
     open: BTreeMap<u32, Purpose>,
     /// The number of open pings that this node has sent on behalf of peers.
@@ -124,7 +124,12 @@ pub struct Questions {
     exchanges: BTreeMap<ExchangeId, Exchange>,
 }
 
-impl Questions {
+// The released name.
+#[doc(hidden)]
+#[allow(unused_imports, reason = "only a released signature has this name")]
+pub use PendingRequests as Questions;
+
+impl PendingRequests {
     /// Allocates a sequence number without registering it, for a ping whose ack does not matter.
     pub fn next_seq_no(&mut self) -> u32 {
         self.last_seq_no = self.last_seq_no.wrapping_add(1);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use text::FieldAccessor;
 
 use crate::swim::formulas::suspicion_bounds;
-use crate::swim::sites::Pace;
+use crate::swim::sites::ProbePace;
 
 /// An error in a profile. The message is one line with the profile's name, the key, the value and the bound.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -252,8 +252,8 @@ const INTERNAL_KEYS: [&str; 14] = [
 
 impl Profile {
     /// The timing of probes and suspicions.
-    pub fn pace(&self) -> Pace {
-        Pace {
+    pub fn pace(&self) -> ProbePace {
+        ProbePace {
             interval: self.probe_interval,
             timeout: self.probe_timeout,
             suspicion_mult: self.suspicion_mult,

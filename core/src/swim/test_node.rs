@@ -146,7 +146,7 @@ impl TestNode {
 
     pub fn take_dials(&mut self) -> Vec<Dial> {
         let started = std::mem::take(&mut self.env.exchanges);
-        let open = self.env.shared.questions.exchanges();
+        let open = self.env.shared.pending_requests.exchanges();
         let dial = |(id, to, plain, timeout)| Dial {
             id,
             kind: kind_of(&open[&id]),

@@ -60,7 +60,7 @@ use crate::problem::Problem;
 use crate::queue;
 use crate::snapshot::{Recorder, Watch};
 use fyrd_core::endpoint::{Addresses, Endpoint, Link, LinkEvent, NatMode};
-use fyrd_core::envelope::Drawn;
+use fyrd_core::envelope::NonceResult;
 use fyrd_core::node::{Input, StoreNews};
 use fyrd_core::rotation;
 use fyrd_core::serf::{Answer, Command, Event};
@@ -128,7 +128,7 @@ pub struct Driver {
     /// Admission control for inbound TCP streams.
     stream_limiter: StreamLimiter,
     /// Generates an encryption nonce. Tests replace this function.
-    generate_nonce: fn() -> Drawn,
+    generate_nonce: fn() -> NonceResult,
     keys: KeyManagement,
     /// The receive buffer for datagrams.
     receive_buffer: Vec<u8>,

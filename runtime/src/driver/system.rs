@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-use fyrd_core::envelope::{Drawn, Nonce};
+use fyrd_core::envelope::{Nonce, NonceResult};
 use fyrd_core::time::Time;
 
 /// The time since the Unix epoch. If the clock is set before 1970, the result is zero.
@@ -17,7 +17,7 @@ pub fn unix_time() -> Time {
 /// Generates a nonce of twelve random bytes from the operating system. A generator inside this process would
 /// be duplicated when a virtual machine is cloned or a process image is restored twice, and both copies would
 /// then encrypt with the same nonces. The kernel reseeds its own generator in these cases.
-pub(super) fn system_nonce() -> Drawn {
+pub(super) fn system_nonce() -> NonceResult {
     let mut nonce = Nonce::default();
     SysRng
         .try_fill_bytes(&mut nonce)

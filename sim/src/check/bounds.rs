@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::lasting::ConditionTimer;
 use super::{Checker, Sight, Standing};
 use crate::HostId;
-use fyrd_core::bounds::{MAX_LOOKS, MAX_RELAYS};
+use fyrd_core::bounds::{MAX_ADDRESS_DISPUTES, MAX_RELAYS};
 use fyrd_core::node::{HELD_OUTPUT, Node};
 use fyrd_core::repeats::REPEATS_MAX;
 use fyrd_core::serf::{CACHED_ANSWER_BYTES_MAX, EVENT_RING_BYTES_MAX, MAX_OWN_QUERIES, MAX_RECENT_INTENTS};
@@ -66,7 +66,7 @@ fn bound(table: &str, node: &Node, sight: &Sight<'_>) -> usize {
         // A refutation, one message about each node, and one from before it was forgotten and listed again.
         "swim broadcasts" => 2 * names + 1,
         "relayed pings" => MAX_RELAYS,
-        "looks at addresses" => MAX_LOOKS,
+        "looks at addresses" => MAX_ADDRESS_DISPUTES,
         "troubles" | "conflicts" => REPEATS_MAX,
         "recent intents" => MAX_RECENT_INTENTS.min(names),
         "bytes of remembered events" | "bytes of held events" => EVENT_RING_BYTES_MAX,
@@ -81,7 +81,7 @@ fn bound(table: &str, node: &Node, sight: &Sight<'_>) -> usize {
         "exchanges" => 32 + STREAMS_PER_MEMBER * names,
         "streams to guests" => STREAMS_PER_GUEST * node.guest_ports().count(),
         // The timers of some ended relays and suspicions are still set.
-        "swim timers" => 64 + 16 * names + MAX_RELAYS + MAX_LOOKS,
+        "swim timers" => 64 + 16 * names + MAX_RELAYS + MAX_ADDRESS_DISPUTES,
         "serf timers" => 64 + 2 * MAX_OWN_QUERIES,
         // The number of operations that the users of this world may have under way at a time.
         _ => 256,

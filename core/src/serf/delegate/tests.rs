@@ -85,10 +85,10 @@ fn acks_carry_network_coordinates_unless_coordinates_are_disabled() {
 fn queries_and_events_are_urgent_gossip() {
     let mut node = TestNode::in_cluster(&["a"]);
     node.receive(SerfMessage::Query(query_from_a(1, "load")));
-    assert!(node.serf.has_urgent(Pace::ALL) && !node.serf.has_queued_events());
+    assert!(node.serf.has_urgent(MessageSelection::ALL) && !node.serf.has_queued_events());
     node.take();
     node.serf.user_event("deploy", b"", false).unwrap();
-    assert!(node.serf.has_urgent(Pace::ALL) && node.serf.has_queued_events());
+    assert!(node.serf.has_urgent(MessageSelection::ALL) && node.serf.has_queued_events());
     node.serf.discard_queued_events();
     assert!(node.serf.is_quiet());
 }

@@ -36,7 +36,7 @@ pub use refusals::{OTHER_KEY_ADVICE, Refusal};
 use super::context::Context;
 use super::members::MemberList;
 use super::types::{Answer, CommandId, JoinTarget, LookedUp, MemberStatus};
-use super::{Ask, Timer};
+use super::{SwimRequest, Timer};
 use crate::swim::delegate::{Contact, JoinId};
 use crate::swim::failure::Failure;
 use crate::swim::members::Facts;
@@ -188,7 +188,7 @@ impl Dialer {
         self.last_join_id += 1;
         let id = JoinId(self.last_join_id);
         self.joins.insert(id, purpose);
-        cx.swim_requests.push_back(Ask::Join {
+        cx.swim_requests.push_back(SwimRequest::Join {
             id,
             targets,
             ignore_old,

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use tracing::info;
 
-use super::Ask;
+use super::SwimRequest;
 use super::context::Context;
 use super::lamport::LamportClock;
 use super::memory::MemberRecord;
@@ -403,7 +403,7 @@ impl MemberList {
             && cx.config.records
         {
             cx.swim_requests
-                .push_back(Ask::Record(Arc::clone(&entry.facts.name)));
+                .push_back(SwimRequest::Record(Arc::clone(&entry.facts.name)));
         }
     }
 

@@ -10,7 +10,7 @@ use tracing::warn;
 
 use super::{MemberEntry, MemberId, MemberList};
 use crate::bounds::MAX_MEMBERS;
-use crate::serf::Ask;
+use crate::serf::SwimRequest;
 use crate::serf::Timer;
 use crate::serf::context::Context;
 use crate::serf::memory::MemberRecord;
@@ -89,7 +89,8 @@ impl MemberList {
     /// Records a member's new incarnation, so that the digests of the next run match those of its peers.
     pub fn record_incarnation(&self, cx: &mut Context, facts: &Facts) {
         if cx.config.records {
-            cx.swim_requests.push_back(Ask::Record(Arc::clone(&facts.name)));
+            cx.swim_requests
+                .push_back(SwimRequest::Record(Arc::clone(&facts.name)));
         }
     }
 

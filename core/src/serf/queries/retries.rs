@@ -12,7 +12,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use zeroize::Zeroizing;
 
-use crate::serf::Ask;
+use crate::serf::SwimRequest;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
 use crate::serf::members::MemberList;
@@ -308,7 +308,7 @@ impl Retries {
         let relay = Some(relayed(&direct));
         cx.send_by_datagram_or_stream(to.socket(), direct);
         let name = Arc::clone(&to.name);
-        cx.swim_requests.push_back(Ask::Help { to: name, relay });
+        cx.swim_requests.push_back(SwimRequest::Help { to: name, relay });
         for relay in &relays {
             cx.send_by_datagram_or_stream(relay.socket(), relayed(&encode(&relay.name)));
         }

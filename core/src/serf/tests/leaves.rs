@@ -47,7 +47,7 @@ fn duplicates_of_an_intent_reduce_its_retransmissions_in_large_clusters() {
         }
         let mut sends = 0;
         while !serf.is_quiet() {
-            serf.fill(&mut PacketBuilder::new(1400, 0), Pace::ALL);
+            serf.fill(&mut PacketBuilder::new(1400, 0), MessageSelection::ALL);
             sends += 1;
         }
         sends

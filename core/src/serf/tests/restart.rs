@@ -177,7 +177,7 @@ fn members_that_do_not_reappear_after_a_restart_are_listed_as_failed_or_left() {
     let asks = std::iter::from_fn(|| serf.poll_swim_request());
     let mut recorded: Vec<String> = asks
         .filter_map(|ask| match ask {
-            Ask::Record(name) => Some(name.to_string()),
+            SwimRequest::Record(name) => Some(name.to_string()),
             _ => None,
         })
         .collect();

@@ -62,7 +62,7 @@ impl Detector {
             Message::Ack(ack) => self.handle_ack(cx, member_addr, ack),
             Message::Nack(nack) => {
                 if !self.prober.handle_nack(member_addr, nack.seq_no)
-                    && let Some(Purpose::Suspect(id)) = cx.questions.get(nack.seq_no)
+                    && let Some(Purpose::Suspect(id)) = cx.pending_requests.get(nack.seq_no)
                 {
                     liveness.handle_nack(cx, id, member_addr, nack.seq_no);
                 }
@@ -94,7 +94,7 @@ impl Detector {
         let is_own = from == cx.config.facts.socket();
 
         let liveness = &mut self.liveness;
-        match cx.questions.get(ack.seq_no) {
+        match cx.pending_requests.get(ack.seq_no) {
             _ if is_own => {}
             Some(Purpose::Probe) => self.prober.handle_ack(cx, liveness, from, ack),
             Some(Purpose::Relay(_)) => answers::end_relay(cx, &mut liveness.view, ack.seq_no, true),
@@ -265,20 +265,20 @@ impl Detector {
         accepts_ranges: bool,
     ) {
         let liveness = &mut self.liveness;
-        match cx.questions.get(seq_no) {
+        match cx.pending_requests.get(seq_no) {
             Some(Purpose::Probe) => self
                 .prober
                 .handle_stream_ping_result(cx, liveness, seq_no, answer),
             Some(Purpose::Suspect(id)) => liveness.suspects.handle_check_result(cx, id, seq_no, &answer),
             Some(Purpose::Control(id, round)) => {
-                cx.questions.close(seq_no);
+                cx.pending_requests.close(seq_no);
                 liveness.handle_control_result(cx, id, round, &answer);
             }
             Some(Purpose::Address(id)) if matches!(answer, StreamPingResult::Ack) => {
                 liveness.disputes.handle_ack(cx, &liveness.view.members, id);
             }
             Some(Purpose::Join(id, to, name)) => {
-                cx.questions.close(seq_no);
+                cx.pending_requests.close(seq_no);
                 self.joins.handle_ping_result(
                     cx,
                     &liveness.view.members,

@@ -24,7 +24,7 @@ use super::members::{Facts, Members, Record, State};
 use super::pending::Exchange;
 use super::probe::Prober;
 use super::probe::answers::Responder;
-use super::reach::own_move::Calls;
+use super::reach::own_move::MoveNotices;
 use super::view::View;
 use super::{Context, encoded};
 use crate::wire::message::StreamMessage;
@@ -38,7 +38,7 @@ pub(crate) struct Detector {
     pub reply_cache: ReplyCache,
     responder: Responder,
     pub joins: Joins,
-    pub move_notices: Calls,
+    pub move_notices: MoveNotices,
     gaps: Gaps,
 }
 
@@ -65,7 +65,7 @@ impl Detector {
             reply_cache: ReplyCache::default(),
             responder: Responder::default(),
             joins: Joins::default(),
-            move_notices: Calls::default(),
+            move_notices: MoveNotices::default(),
             gaps: Gaps::default(),
         };
 

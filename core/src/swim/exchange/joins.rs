@@ -194,7 +194,7 @@ impl Joins {
             join.running += 1;
             let timeout = cx.config.profile.tcp_timeout;
             if let Some(name) = name {
-                let seq_no = cx.questions.open(Purpose::Join(id, to, name.clone()));
+                let seq_no = cx.pending_requests.open(Purpose::Join(id, to, name.clone()));
                 cx.ping_over_stream(to, &name, seq_no, timeout);
             } else if !ranges::are_worthwhile(cx, members) {
                 dial(cx, members, id, to, self.mode);
@@ -205,7 +205,7 @@ impl Joins {
             } else if let Some(&accepts_ranges) = join.accepts_ranges.get(&to) {
                 ready.push((to, accepts_ranges));
             } else {
-                let seq_no = cx.questions.open(Purpose::Join(id, to, Arc::default()));
+                let seq_no = cx.pending_requests.open(Purpose::Join(id, to, Arc::default()));
                 cx.dial(
                     Exchange::Ping(seq_no),
                     to,

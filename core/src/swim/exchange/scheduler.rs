@@ -47,7 +47,7 @@ pub fn sync(cx: &mut Context<'_>, members: &Members, reason: SyncReason, peer: P
         full_list::start(cx, members, &peer);
         return;
     }
-    let plain = ranges::anonymous_ping(cx.questions.next_seq_no());
+    let plain = ranges::anonymous_ping(cx.pending_requests.next_seq_no());
     cx.dial(Exchange::Offer(peer), to, plain, cx.config.profile.tcp_timeout);
 }
 

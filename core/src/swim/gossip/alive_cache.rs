@@ -104,7 +104,7 @@ mod tests {
     use crate::swim::Swim;
     use crate::swim::encoded;
     use crate::swim::gossip::packet::PacketBuilder;
-    use crate::swim::gossip::queue::{GossipQueue, Pace};
+    use crate::swim::gossip::queue::{GossipQueue, MessageSelection};
     use crate::swim::members::Record;
     use crate::swim::members::State;
     use crate::swim::testing::{TestEnv, alive, start};
@@ -150,7 +150,7 @@ mod tests {
             .view
             .sender
             .queue
-            .fill(&mut packet, 4, Pace::ALL);
+            .fill(&mut packet, 4, MessageSelection::ALL);
         (members, packet.finish(), env.joined.len())
     }
 

@@ -23,7 +23,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::packet::PacketBuilder;
-use super::queue::{Pace, Part, Share};
+use super::queue::{MessageSelection, Part, Share};
 use super::relays::Relays;
 use crate::hash::stable_hash;
 use crate::names::IdSet;
@@ -44,7 +44,7 @@ const SITES_MAX: usize = 128;
 const MAX_RECEIVED_HASHES: usize = 4096;
 
 /// Selects the queued messages that have not been sent yet.
-const FIRST_SEND: Pace = Pace {
+const FIRST_SEND: MessageSelection = MessageSelection {
     part: Part::Early(Share {
         percent: 100,
         most: 1,

@@ -33,7 +33,7 @@ use alive_cache::AliveCache;
 use compressor::Compressor;
 use crossing::Crossing;
 use packet::PacketBuilder;
-use queue::{GossipQueue, Pace, Subject, Token};
+use queue::{GossipQueue, MessageSelection, Subject, Token};
 use waves::Waves;
 
 /// In one of this many packets, Serf's broadcasts come first, so that a storm of membership messages does not
@@ -214,7 +214,13 @@ impl Sender {
         } else {
             Layers::Swim
         };
-        self.fill(cx, members, &mut packet, Pace { part, lane: None }, layers);
+        self.fill(
+            cx,
+            members,
+            &mut packet,
+            MessageSelection { part, lane: None },
+            layers,
+        );
         cx.delegate.send(to, packet.finish(), false);
     }
 
@@ -230,22 +236,22 @@ impl Sender {
         cx: &mut Context<'_>,
         members: &Members,
         packet: &mut PacketBuilder,
-        pace: Pace,
+        selection: MessageSelection,
         layers: Layers,
     ) -> bool {
         let limit = self.retransmit_limit(cx, members);
         match layers {
             Layers::Both => {}
-            Layers::Swim => return self.queue.fill(packet, limit, pace),
-            Layers::Delegate => return cx.delegate.fill(packet, pace),
+            Layers::Swim => return self.queue.fill(packet, limit, selection),
+            Layers::Delegate => return cx.delegate.fill(packet, selection),
         }
         self.packets = self.packets.wrapping_add(1);
         if self.packets.is_multiple_of(DELEGATE_FIRST_EVERY) {
-            let has_backlog = cx.delegate.fill(packet, pace);
-            self.queue.fill(packet, limit, pace) | has_backlog
+            let has_backlog = cx.delegate.fill(packet, selection);
+            self.queue.fill(packet, limit, selection) | has_backlog
         } else {
-            let has_backlog = self.queue.fill(packet, limit, pace);
-            cx.delegate.fill(packet, pace) | has_backlog
+            let has_backlog = self.queue.fill(packet, limit, selection);
+            cx.delegate.fill(packet, selection) | has_backlog
         }
     }
 }

@@ -58,12 +58,16 @@ impl Spot {
 
 /// Selects the messages that may be sent in a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pace {
+pub struct MessageSelection {
     /// Which of a message's transmissions may go into the packet: the first ones, the later ones, or all.
     pub part: Part,
     /// Which of several gossip targets the packet is for; `None` if it does not matter.
     pub lane: Option<Lane>,
 }
+
+// The released name.
+#[doc(hidden)]
+pub use MessageSelection as Pace;
 
 /// A subset of a message's transmissions. The first ones go out in waves, which is gossip sent at once; the
 /// rest go out in the regular gossip rounds.
@@ -101,9 +105,9 @@ pub struct Lane {
     pub turn: Option<(u32, u32)>,
 }
 
-impl Pace {
+impl MessageSelection {
     /// Selects all messages.
-    pub const ALL: Pace = Pace {
+    pub const ALL: MessageSelection = MessageSelection {
         part: Part::All,
         lane: None,
     };
@@ -122,7 +126,7 @@ impl Pace {
     }
 
     /// Returns true if this selection includes a message that was already sent `transmits` times. The caller
-    /// must have checked that this count is below [`Pace::sends`].
+    /// must have checked that this count is below [`MessageSelection::sends`].
     fn selects(self, transmits: u32, limit: u32) -> bool {
         let is_part = match self.part {
             Part::All | Part::Early(_) => true,
@@ -359,10 +363,10 @@ impl GossipQueue {
         item.filter(|item| spot.refers_to(item))
     }
 
-    /// Returns true if `pace` selects a queued message.
-    pub fn has_due(&self, pace: Pace, limit: u32) -> bool {
+    /// Returns true if `selection` includes a queued message.
+    pub fn has_due(&self, selection: MessageSelection, limit: u32) -> bool {
         let first = self.order.first_key_value();
-        first.is_some_and(|(rank, _)| rank.transmits() < pace.sends(limit))
+        first.is_some_and(|(rank, _)| rank.transmits() < selection.sends(limit))
     }
 
     /// Marks a queued message as a priority update, which is gossiped at once even while routine updates are
@@ -379,16 +383,16 @@ impl GossipQueue {
     }
 
     /// Like [`GossipQueue::has_due`], for priority messages.
-    pub(crate) fn has_priority(&self, pace: Pace, limit: u32) -> bool {
+    pub(crate) fn has_priority(&self, selection: MessageSelection, limit: u32) -> bool {
         let item = self.priority.and_then(|spot| self.item(spot));
-        item.is_some_and(|item| item.transmits < pace.sends(limit))
+        item.is_some_and(|item| item.transmits < selection.sends(limit))
     }
 
-    /// Fills `packet` with the messages that `pace` selects, and removes those that have now been sent
+    /// Fills `packet` with the messages that `selection` includes, and removes those that have now been sent
     /// `limit` times. Returns true if a message did not fit that would fit into the next packet.
-    pub fn fill(&mut self, packet: &mut PacketBuilder, limit: u32, pace: Pace) -> bool {
+    pub fn fill(&mut self, packet: &mut PacketBuilder, limit: u32, selection: MessageSelection) -> bool {
         self.drop_oversized(packet.whole());
-        let (packed, has_backlog) = self.pack(packet, limit, pace);
+        let (packed, has_backlog) = self.pack(packet, limit, selection);
         // Go in reverse, because an advanced message may join a later group that this packet has also taken
         // from.
         for &(rank, count) in packed.iter().rev() {
@@ -501,12 +505,17 @@ impl GossipQueue {
         std::mem::take(&mut self.finished)
     }
 
-    /// Adds the messages that `pace` selects to `packet`, in order, as far as they fit.
+    /// Adds the messages that `selection` includes to `packet`, in order, as far as they fit.
     ///
     /// Returns each rank from which messages were taken, with their number. These are always the first
     /// messages of that rank. The second result is true if a message did not fit.
-    fn pack(&self, packet: &mut PacketBuilder, limit: u32, pace: Pace) -> (Vec<(Rank, usize)>, bool) {
-        let most = pace.sends(limit);
+    fn pack(
+        &self,
+        packet: &mut PacketBuilder,
+        limit: u32,
+        selection: MessageSelection,
+    ) -> (Vec<(Rank, usize)>, bool) {
+        let most = selection.sends(limit);
         let mut packed = Vec::new();
         let mut has_backlog = false;
         let mut from = Rank::new(0, packet.remaining());
@@ -518,7 +527,7 @@ impl GossipQueue {
                 if rank.transmits() >= most {
                     break;
                 }
-                if !pace.selects(rank.transmits(), limit) {
+                if !selection.selects(rank.transmits(), limit) {
                     from = Rank::new(rank.transmits() + 1, packet.remaining());
                     continue 'ranges;
                 }

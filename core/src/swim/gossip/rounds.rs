@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Sender;
-use super::queue::{Pace, Part};
+use super::queue::{MessageSelection, Part};
 use super::relays::Relays;
 use super::targets::neighbours;
 use super::waves::{self, DueClasses};
@@ -48,27 +48,28 @@ impl Sender {
     fn has_only_routine(&self, cx: &Context<'_>, members: &Members) -> bool {
         let part = Part::All;
         let limit = self.retransmit_limit(cx, members);
-        let pace = Pace { part, lane: None };
-        let has_priority = self.queue.has_priority(pace, limit) || cx.delegate.has_priority(pace);
-        !(has_priority || cx.delegate.has_urgent(pace) || self.is_leaving)
+        let selection = MessageSelection { part, lane: None };
+        let has_priority = self.queue.has_priority(selection, limit) || cx.delegate.has_priority(selection);
+        !(has_priority || cx.delegate.has_urgent(selection) || self.is_leaving)
     }
 
     /// Finds out which classes of queued messages are due for a wave of immediate gossip.
     fn waiting(&self, cx: &Context<'_>, members: &Members) -> DueClasses {
-        let find = |has_due: &dyn Fn(Pace) -> bool| {
+        let find = |has_due: &dyn Fn(MessageSelection) -> bool| {
             [false, true].into_iter().find(|&is_repeated| {
                 let part = Part::Early(waves::share(cx, members, is_repeated));
-                let pace = Pace { part, lane: None };
-                pace.sends_any() && has_due(pace)
+                let selection = MessageSelection { part, lane: None };
+                selection.sends_any() && has_due(selection)
             })
         };
         let limit = self.retransmit_limit(cx, members);
-        let any = find(&|pace| self.queue.has_due(pace, limit) || cx.delegate.has_due(pace));
-        let has_priority = |pace| self.queue.has_priority(pace, limit) || cx.delegate.has_priority(pace);
+        let any = find(&|selection| self.queue.has_due(selection, limit) || cx.delegate.has_due(selection));
+        let has_priority =
+            |selection| self.queue.has_priority(selection, limit) || cx.delegate.has_priority(selection);
         DueClasses {
             any,
             priority: any.and_then(|_| find(&has_priority)),
-            urgent: any.and_then(|_| find(&|pace| cx.delegate.has_urgent(pace))),
+            urgent: any.and_then(|_| find(&|selection| cx.delegate.has_urgent(selection))),
         }
     }
 
@@ -94,7 +95,7 @@ impl Sender {
     /// Makes the remaining transmissions of user events and queries at once.
     pub fn flush_urgent(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) {
         for _ in 0..FINAL_WAVES_MAX {
-            if !cx.delegate.has_urgent(Pace::ALL) {
+            if !cx.delegate.has_urgent(MessageSelection::ALL) {
                 return;
             }
             let targets = wave_targets(cx, members, relays);

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::queue::{Lane, Pace, Part};
+use super::queue::{Lane, MessageSelection, Part};
 use super::relays::Relays;
 use super::{Layers, Sender, crossing};
 use crate::swim::Context;
@@ -78,7 +78,9 @@ impl Sender {
         let mut sent = SendOutcome::default();
         for _ in 0..profile.gossip_nodes {
             let mut packet = crossing::new_packet(cx);
-            sent.has_backlog |= cx.delegate.fill(&mut packet, Pace { part, lane: None });
+            sent.has_backlog |= cx
+                .delegate
+                .fill(&mut packet, MessageSelection { part, lane: None });
             sent.packets += usize::from(!packet.is_empty());
         }
         sent
@@ -104,7 +106,7 @@ impl Sender {
         let number = |count| u32::try_from(count).unwrap_or(u32::MAX);
         let lanes = number(targets.len().max(ring.len().min(1)));
         let turns = number(ring.len());
-        let pace = |lane, turn| Pace {
+        let selection = |lane, turn| MessageSelection {
             part,
             lane: Some(Lane { lanes, lane, turn }),
         };
@@ -116,7 +118,7 @@ impl Sender {
                 cx,
                 members,
                 neighbour,
-                pace(0, Some((turn, turns))),
+                selection(0, Some((turn, turns))),
                 layers,
                 &mut sent,
             );
@@ -129,24 +131,24 @@ impl Sender {
         targets.retain(|target| served.is_none_or(|served| served.name != target.name));
         let random = if ring.is_empty() { 0..lanes } else { 1..lanes };
         for (lane, target) in random.zip(&targets) {
-            self.send_gossip(cx, members, target, pace(lane, None), layers, &mut sent);
+            self.send_gossip(cx, members, target, selection(lane, None), layers, &mut sent);
         }
         sent
     }
 
-    /// Sends the messages that `pace` selects to one target, if there are any.
+    /// Sends the messages that `selection` includes to one target, if there are any.
     fn send_gossip(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
         target: &Facts,
-        pace: Pace,
+        selection: MessageSelection,
         layers: Layers,
         sent: &mut SendOutcome,
     ) {
         let size = cx.config.profile.udp_buffer_size;
         let mut packet = self.compressor.packet(size, cx.config.overhead);
-        sent.has_backlog |= self.fill(cx, members, &mut packet, pace, layers);
+        sent.has_backlog |= self.fill(cx, members, &mut packet, selection, layers);
         if packet.is_empty() {
             return;
         }

@@ -168,7 +168,7 @@ impl Liveness {
             return;
         };
         fast.note_silence(seq_no);
-        cx.questions.keep_for_suspect(seq_no, id);
+        cx.pending_requests.keep_for_suspect(seq_no, id);
         cx.timers
             .set(suspicion.deadline().max(cx.now), Timer::Suspicion(id));
         if is_new_at_site && !was_broadcast {

@@ -116,7 +116,7 @@ impl Liveness {
             return;
         };
         // The ping only has to make the member send something, so nothing waits for its ack.
-        let seq_no = cx.questions.next_seq_no();
+        let seq_no = cx.pending_requests.next_seq_no();
         self.view.ping(cx, &facts, seq_no);
     }
 }

@@ -10,7 +10,7 @@ use super::*;
 use crate::addr::RawAddr;
 use crate::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP, MAX_MEMBERS};
 use crate::swim::gossip::packet::PacketBuilder;
-use crate::swim::gossip::queue::{Pace, Token};
+use crate::swim::gossip::queue::{MessageSelection, Token};
 use crate::swim::members::{may_accuse, may_claim};
 use crate::swim::suspects::suspicion::IndirectProbe;
 use crate::swim::testing::{TestEnv, alive, start};
@@ -57,7 +57,7 @@ fn tags(tags: &[(&str, &str)]) -> Vec<u8> {
 fn finish_gossip(liveness: &mut Liveness) {
     let queue = &mut liveness.view.sender.queue;
     while !queue.is_empty() {
-        queue.fill(&mut PacketBuilder::new(1400, 0), 1, Pace::ALL);
+        queue.fill(&mut PacketBuilder::new(1400, 0), 1, MessageSelection::ALL);
     }
 }
 
@@ -346,12 +346,11 @@ fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
         .view
         .sender
         .retransmit_limit(&env.at(Time::ZERO), swim.members());
-    swim.detector
-        .liveness
-        .view
-        .sender
-        .queue
-        .fill(&mut PacketBuilder::new(1400, 0), limit, Pace::ALL);
+    swim.detector.liveness.view.sender.queue.fill(
+        &mut PacketBuilder::new(1400, 0),
+        limit,
+        MessageSelection::ALL,
+    );
 
     for (message, waiting) in [(old, 2), (new, 1)] {
         for _ in 1..limit {

@@ -52,7 +52,7 @@ mod watch;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::client::{Home, Via};
+use super::guest::{AnnouncedAddr, GuestAllocations};
 use crate::swim::Context;
 use crate::swim::exchange::joins::JoinMode;
 use crate::swim::members::Members;
@@ -77,7 +77,7 @@ pub struct AddressSelector {
     policy: AddressPolicy,
     is_gateway: bool,
     /// The allocations at gateways, while this node has a port there or requests one.
-    gateway_client: Option<Via>,
+    gateway_client: Option<GuestAllocations>,
     candidates: Candidates,
     /// Monitors whether members reach the announced address.
     monitor: ReachabilityMonitor,
@@ -95,7 +95,7 @@ pub struct AddressSelector {
     addresses_changed_at: Option<Time>,
     retest_schedule: RetestSchedule,
     /// A local address that was chosen, but that the caller has not taken and announced yet.
-    pending_address: Option<Home>,
+    pending_address: Option<AnnouncedAddr>,
     /// When to start the push/pull that fetches the updates which members have sent to the previous address.
     catch_up_at: Option<Time>,
 }
@@ -164,7 +164,9 @@ impl AddressSelector {
         self.candidates.init_from_config(cx);
         self.policy = AddressPolicy::Guest;
         self.cancel_check(cx);
-        let via = self.gateway_client.get_or_insert_with(|| Via::new(cx));
+        let via = self
+            .gateway_client
+            .get_or_insert_with(|| GuestAllocations::new(cx));
         let is_waiting = via.is_waiting();
         if let Some(gateway) = gateway {
             via.find(cx, gateway);
@@ -214,16 +216,16 @@ impl AddressSelector {
         self.check.is_some() || self.planned_check.is_some()
     }
 
-    pub fn gateway_client(&self) -> Option<&Via> {
+    pub fn gateway_client(&self) -> Option<&GuestAllocations> {
         self.gateway_client.as_ref()
     }
 
-    pub fn gateway_client_mut(&mut self) -> Option<&mut Via> {
+    pub fn gateway_client_mut(&mut self) -> Option<&mut GuestAllocations> {
         self.gateway_client.as_mut()
     }
 
     /// The allocations at gateways, if the announced address is a gateway's port.
-    fn active_gateway_allocations(&self) -> Option<&Via> {
+    fn active_gateway_allocations(&self) -> Option<&GuestAllocations> {
         self.gateway_client().filter(|via| !via.is_waiting())
     }
 
@@ -245,7 +247,7 @@ impl AddressSelector {
     }
 
     /// Takes the address that this node has to announce from now on.
-    pub fn take_new_address(&mut self) -> Option<Home> {
+    pub fn take_new_address(&mut self) -> Option<AnnouncedAddr> {
         self.pending_address
             .take()
             .or_else(|| self.gateway_client_mut()?.take_home())
@@ -306,14 +308,18 @@ impl AddressSelector {
 
         let reach = match (
             self.state,
-            self.active_gateway_allocations().and_then(Via::active_gateway),
+            self.active_gateway_allocations()
+                .and_then(GuestAllocations::active_gateway),
         ) {
             (State::Waiting, _) => Reach::Unreachable(self.refine_obstacle(Obstacle::NoAddress)),
             (State::Allocating { .. }, _) => Reach::Unreachable(Obstacle::NoPort),
             (State::Unreachable { obstacle, .. }, _) => Reach::Unreachable(self.refine_obstacle(obstacle)),
             (_, Some(gateway)) => Reach::Relayed {
                 gateway: relay(gateway),
-                spare: self.gateway_client().and_then(Via::ready_spare).map(relay),
+                spare: self
+                    .gateway_client()
+                    .and_then(GuestAllocations::ready_spare)
+                    .map(relay),
             },
             (_, None) => Reach::Direct {
                 interface: self.candidates.interface().map(str::to_owned),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use rand::RngExt;
 use tracing::{error, info, warn};
 
-use super::server::{encode_guest_message, send_guest_message};
+use super::gateway::{encode_guest_message, send_guest_message};
 use super::tunnel::Tunnel;
 use crate::addr::RawAddr;
 use crate::swim::pending::{Exchange, Purpose};
@@ -48,7 +48,7 @@ const BACKOFFS_MAX: u32 = 8;
 const NO_PORT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
 /// An IP address and port that this node can announce: one of its own host, or a port of a gateway.
-pub type Home = (RawAddr, u16);
+pub type AnnouncedAddr = (RawAddr, u16);
 
 /// The fields of a refresh that are the same for all gateways.
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +80,7 @@ pub struct Allocation {
     answers_without_port: u32,
     last_refresh_at: Time,
     /// The port that the gateway has allocated to this node. It may not be checked yet.
-    allocated_port: Option<Home>,
+    allocated_port: Option<AnnouncedAddr>,
     /// True if a packet to the allocated port has been relayed back to this node.
     is_port_open: bool,
     /// The number of packets to the allocated port that have not been relayed back.
@@ -140,13 +140,13 @@ impl Allocation {
     /// through the tunnel has the port itself as its source. Other hosts behind the same NAT share this
     /// node's IP address, so the result is always false once the check has passed.
     pub fn may_be_own_port_check(&self, source: SocketAddr) -> bool {
-        let is_port = |(addr, port): Home| addr.socket(port) == source;
+        let is_port = |(addr, port): AnnouncedAddr| addr.socket(port) == source;
         !self.is_port_open
             && (self.public_ip == Some(source.ip()) || self.allocated_port.is_some_and(is_port))
     }
 
     /// The allocated port, once the port check has shown that it is open.
-    pub fn verified_port(&self) -> Option<Home> {
+    pub fn verified_port(&self) -> Option<AnnouncedAddr> {
         if self.is_port_open {
             self.allocated_port
         } else {
@@ -271,7 +271,7 @@ impl Allocation {
 
         if self.unanswered_refreshes > 0 && !self.has_acked_ping {
             // An ack distinguishes a host that is not a gateway from one that is down.
-            let seq_no = cx.questions.open(Purpose::Gateway);
+            let seq_no = cx.pending_requests.open(Purpose::Gateway);
             let plain = encoded(|out| {
                 let ping = crate::wire::Ping {
                     seq_no,
@@ -301,7 +301,7 @@ impl Allocation {
 
     /// Checks a port that is new or was found closed: connects to it over TCP, and sends it a datagram, which
     /// the gateway relays back if the port is open.
-    fn check_port(&mut self, cx: &mut Context<'_>, (addr, port): Home, refresh: &Visit<'_>) {
+    fn check_port(&mut self, cx: &mut Context<'_>, (addr, port): AnnouncedAddr, refresh: &Visit<'_>) {
         let to = addr.socket(port);
         if !self.is_checking_tcp
             && (self.is_tcp_port_closed || !self.is_port_open && self.unanswered_port_checks == 0)

@@ -101,7 +101,7 @@ impl Path {
         let is_local = is_own || self.address_selector.is_own_socket(from);
 
         match (
-            cx.questions.get(ack.seq_no),
+            cx.pending_requests.get(ack.seq_no),
             self.address_selector.gateway_client_mut(),
         ) {
             // An ack from this node itself is valid only for the pings that test its own near address.

@@ -247,7 +247,7 @@ impl Nearby {
 
     /// Records the ack of the ping `seq_no` to the member that announces `announced`.
     pub fn note_ack(&mut self, cx: &mut Context<'_>, announced: SocketAddr, seq_no: u32) {
-        cx.questions.close(seq_no);
+        cx.pending_requests.close(seq_no);
         self.modify_route(announced, |route| route.note_ack(seq_no));
     }
 

@@ -5,9 +5,9 @@
 //! | --- | --- |
 //! | `address.rs` | which address this node announces, and whether members reach it there |
 //! | `dial_back.rs` | whether this gateway can connect to a host that asks for a connectivity check |
-//! | `client.rs`, `allocation.rs` | which gateways this guest uses, and which port it has at each |
+//! | `guest.rs`, `allocation.rs` | which gateways this guest uses, and which port it has at each |
 //! | `tunnel.rs` | whether a guest's datagrams go by UDP or over TCP |
-//! | `server.rs` | which ports this gateway allocates, and what it relays |
+//! | `gateway.rs` | which ports this gateway allocates, and what it relays |
 //! | `local.rs` | whether a member of the same site or network answers at its announced or its near address |
 //! | `inputs.rs` | which inputs are for this layer, and which go on to the failure detector |
 //!
@@ -26,12 +26,12 @@
 
 pub mod address;
 mod allocation;
-pub mod client;
 pub mod dial_back;
+pub mod gateway;
+pub mod guest;
 mod inputs;
 pub mod local;
 pub mod need;
-pub mod server;
 mod tunnel;
 
 use std::net::SocketAddr;
@@ -39,8 +39,8 @@ use std::net::SocketAddr;
 use super::Context;
 use super::detector::Detector;
 use address::AddressSelector;
+use gateway::Gateway;
 use local::Nearby;
-use server::Gateway;
 
 /// The layer between the network and the failure detector.
 #[derive(Debug, Default)]

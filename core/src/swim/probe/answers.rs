@@ -86,7 +86,7 @@ impl Responder {
         from: SocketAddr,
         ping: &IndirectPing<'_>,
     ) {
-        if cx.questions.relays() >= MAX_RELAYS {
+        if cx.pending_requests.relays() >= MAX_RELAYS {
             cx.refuse(format_args!(
                 "an indirect ping from={from}: {MAX_RELAYS} are already in progress"
             ));
@@ -99,7 +99,7 @@ impl Responder {
             return;
         }
 
-        let seq_no = cx.questions.open(Purpose::Relay(RelayedPing {
+        let seq_no = cx.pending_requests.open(Purpose::Relay(RelayedPing {
             is_member,
             reply_to,
             seq_no: ping.seq_no,
@@ -131,7 +131,7 @@ impl Responder {
 /// Sends the ack or nack for an indirect ping. Call this when the target has answered, or the ping has timed
 /// out.
 pub fn end_relay(cx: &mut Context<'_>, view: &mut View, seq_no: u32, is_ack: bool) {
-    let Some(Purpose::Relay(relay)) = cx.questions.close(seq_no) else {
+    let Some(Purpose::Relay(relay)) = cx.pending_requests.close(seq_no) else {
         return;
     };
     let plain = if is_ack {

@@ -211,7 +211,7 @@ impl Prober {
         let state = record.state;
         let incarnation = record.incarnation;
 
-        let seq_no = cx.questions.open(Purpose::Probe);
+        let seq_no = cx.pending_requests.open(Purpose::Probe);
         let health = cx.slowness.health_score();
         cx.measures.degraded_probes += u64::from(health > 0);
         let interval = pace.interval.saturating_mul(health + 1);
@@ -443,7 +443,7 @@ impl Prober {
         let Some(probe) = self.take(ack.seq_no, |_| true) else {
             return;
         };
-        cx.questions.close(probe.seq_no);
+        cx.pending_requests.close(probe.seq_no);
 
         if cx.now < probe.indirect_at && !probe.indirect_sent && !probe.paused {
             let round_trip = cx.now.since(probe.sent);
@@ -521,7 +521,7 @@ impl Prober {
         let Some(probe) = self.take(seq_no, |probe| probe.ends_at <= now) else {
             return;
         };
-        cx.questions.close(probe.seq_no);
+        cx.pending_requests.close(probe.seq_no);
         let name = &probe.facts.name;
         if probe.stream == StreamPing::Answered {
             let text = format!(

@@ -114,7 +114,7 @@ fn an_ack_from_the_nodes_own_address_does_not_end_a_probe() {
 
     let sent = swim.detector.prober.all.probe.as_ref().unwrap().sent;
     let ack = Ack {
-        seq_no: env.shared.questions.next_seq_no() - 1,
+        seq_no: env.shared.pending_requests.next_seq_no() - 1,
         ..Ack::default()
     };
 

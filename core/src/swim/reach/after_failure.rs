@@ -54,7 +54,7 @@ impl ReturnChecks {
     pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
         let returned = ReturnCheck {
             since: cx.now,
-            seq_no: cx.questions.open(Purpose::Return(id)),
+            seq_no: cx.pending_requests.open(Purpose::Return(id)),
             pings: 0,
             pingers: INITIAL_PINGERS,
         };
@@ -124,7 +124,7 @@ impl ReturnChecks {
         let Some(returned) = self.pending.remove(&id) else {
             return false;
         };
-        cx.questions.close(returned.seq_no);
+        cx.pending_requests.close(returned.seq_no);
         cx.timers.stop(Timer::Return(id));
         if let Some(record) = members.get(id) {
             cx.delegate.member_answered(cx.now, &record.facts);
@@ -160,7 +160,7 @@ impl ReturnChecks {
     /// Cancels the check, because the member has failed again.
     pub fn forget(&mut self, cx: &mut Context<'_>, id: NodeId) {
         if let Some(returned) = self.pending.remove(&id) {
-            cx.questions.close(returned.seq_no);
+            cx.pending_requests.close(returned.seq_no);
             cx.timers.stop(Timer::Return(id));
         }
     }

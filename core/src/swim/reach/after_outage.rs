@@ -105,14 +105,14 @@ impl AfterOutage {
             return;
         };
 
-        let seq_no = cx.questions.open(Purpose::AfterOutage);
+        let seq_no = cx.pending_requests.open(Purpose::AfterOutage);
         cx.ping(&peer, seq_no);
         if let Some(unanswered) = self.check.replace(Check {
             seq_no,
             peer,
             sent: cx.now,
         }) {
-            cx.questions.close(unanswered.seq_no);
+            cx.pending_requests.close(unanswered.seq_no);
         }
     }
 
@@ -120,7 +120,7 @@ impl AfterOutage {
     /// for a push/pull.
     pub fn handle_ack(&mut self, cx: &mut Context<'_>, view: &mut View, ack: &Ack<'_>) -> Option<Arc<Facts>> {
         let check = self.check.take()?;
-        cx.questions.close(check.seq_no);
+        cx.pending_requests.close(check.seq_no);
         self.is_check_due = false;
         // Gossip them even if the digests are equal: this member may be the only one that has the events,
         // from a push/pull.

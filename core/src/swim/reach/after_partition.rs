@@ -93,7 +93,7 @@ impl AfterPartition {
         self.round_started = cx.now;
         let new_target = |facts| Target {
             facts,
-            seq_no: cx.questions.open(Purpose::AfterPartition),
+            seq_no: cx.pending_requests.open(Purpose::AfterPartition),
             due: cx.now,
             acked: false,
         };
@@ -117,7 +117,7 @@ impl AfterPartition {
                 returns.note_reached(cx, view, id);
             }
             if !self.is_awaited(cx, &view.members, returns, &target) {
-                cx.questions.close(target.seq_no);
+                cx.pending_requests.close(target.seq_no);
                 continue;
             }
             if target.due <= cx.now && sent < PINGS_PER_BATCH {

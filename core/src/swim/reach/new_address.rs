@@ -19,7 +19,7 @@ use std::time::Duration;
 use rand::RngExt;
 use tracing::{error, info};
 
-use crate::bounds::MAX_LOOKS;
+use crate::bounds::MAX_ADDRESS_DISPUTES;
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
 use crate::swim::pending::Purpose;
 use crate::swim::timers::Timer;
@@ -93,9 +93,9 @@ impl AddressDisputes {
             return;
         }
 
-        if self.open.len() >= MAX_LOOKS {
+        if self.open.len() >= MAX_ADDRESS_DISPUTES {
             cx.refuse(format_args!(
-                "a new address for {}: {MAX_LOOKS} address changes are already being verified",
+                "a new address for {}: {MAX_ADDRESS_DISPUTES} address changes are already being verified",
                 claimed.name
             ));
             return;
@@ -118,7 +118,7 @@ impl AddressDisputes {
             info!(target: "memberlist", "{} is listed at {}:{}, but reported at {}:{}; probing {}",
                 claimed.name, record.facts.addr, record.facts.port, claimed.addr, claimed.port, target.socket());
         }
-        let seq_no = cx.questions.open(Purpose::Address(id));
+        let seq_no = cx.pending_requests.open(Purpose::Address(id));
         if target.takes_stream_pings() && !cx.config.profile.disable_tcp_pings {
             // The stream must end a little earlier than the dispute, so that its result counts.
             let timeout = cx.config.profile.probe_timeout * 3 / 4;
@@ -135,7 +135,7 @@ impl AddressDisputes {
         };
         // If a dispute with this id is still open, it is about a former member with the same id.
         if let Some(outdated) = self.open.insert(id, dispute) {
-            cx.questions.close(outdated.seq_no);
+            cx.pending_requests.close(outdated.seq_no);
         }
         self.tick(cx, view, id);
     }
@@ -155,7 +155,7 @@ impl AddressDisputes {
         let dispute = self.open.get_mut(&id)?;
         if dispute.acked || dispute.pings == PINGS_PER_DISPUTE {
             let dispute = self.open.remove(&id)?;
-            cx.questions.close(dispute.seq_no);
+            cx.pending_requests.close(dispute.seq_no);
             return (!dispute.acked).then_some((dispute.claimed, dispute.incarnation));
         }
         dispute.pings += 1;
@@ -294,7 +294,7 @@ mod tests {
     use crate::swim::Swim;
     use crate::swim::delegate::StreamId;
     use crate::swim::packet::PacketBuilder;
-    use crate::swim::queue::Pace;
+    use crate::swim::queue::MessageSelection;
     use crate::swim::testing::{TestEnv, alive, start};
     use crate::wire::message::{Ack, Dead, Message, StreamMessage, Suspect};
 
@@ -431,7 +431,9 @@ mod tests {
     #[test]
     fn stale_alive_messages_are_ignored_however_many_members_have_moved() {
         let (mut swim, mut env) = start(1);
-        let names: Vec<String> = (0..2 * MAX_LOOKS).map(|number| format!("n{number}")).collect();
+        let names: Vec<String> = (0..2 * MAX_ADDRESS_DISPUTES)
+            .map(|number| format!("n{number}"))
+            .collect();
         for name in &names {
             swim.detector
                 .liveness
@@ -481,7 +483,7 @@ mod tests {
 
             let mut packet = PacketBuilder::new(1400, 0);
             let queue = &mut swim.detector.liveness.view.sender.queue;
-            queue.fill(&mut packet, 4, Pace::ALL);
+            queue.fill(&mut packet, 4, MessageSelection::ALL);
             let (incarnation, node) = (9, "me");
             let leave = Dead {
                 incarnation,
@@ -535,7 +537,7 @@ mod tests {
         }
     }
 
-    /// There is at most one for each member, and `MAX_LOOKS` in all.
+    /// There is at most one for each member, and `MAX_ADDRESS_DISPUTES` in all.
     #[test]
     fn pending_address_conflict_checks_are_bounded() {
         let (mut swim, mut env) = start(1);
@@ -553,7 +555,7 @@ mod tests {
             (1, 1)
         );
 
-        for i in 0..2 * MAX_LOOKS {
+        for i in 0..2 * MAX_ADDRESS_DISPUTES {
             let name = format!("n{i}");
             swim.detector
                 .liveness
@@ -562,7 +564,7 @@ mod tests {
                 .liveness
                 .handle_alive(&mut env.at(T0), &alive(&name, 3, 6));
         }
-        assert_eq!(swim.detector.liveness.disputes.open.len(), MAX_LOOKS);
+        assert_eq!(swim.detector.liveness.disputes.open.len(), MAX_ADDRESS_DISPUTES);
     }
 
     #[test]

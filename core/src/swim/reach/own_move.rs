@@ -53,7 +53,7 @@ struct MoveNotice {
 
 /// Sends each member a notice of this node's move, and tracks which ones still list the old address.
 #[derive(Debug, Default)]
-pub struct Calls {
+pub struct MoveNotices {
     /// The members that have not confirmed the new address, by the sequence number of their pings.
     open: BTreeMap<u32, MoveNotice>,
     /// True if members are pinged to find out whether they have accepted the new address.
@@ -73,8 +73,8 @@ pub struct Calls {
     confirmed: Option<BTreeSet<Arc<str>>>,
 }
 
-impl Calls {
-    /// Notes an address that this node has left. Call this before [`Calls::begin`].
+impl MoveNotices {
+    /// Notes an address that this node has left. Call this before [`MoveNotices::begin`].
     pub(crate) fn note_old_addr(&mut self, addr: SocketAddr, old_addr_answers: bool) {
         self.old_addrs.retain(|old| *old != addr);
         self.old_addrs
@@ -109,7 +109,8 @@ impl Calls {
                 sent: 0,
                 due: cx.now,
             };
-            self.open.insert(cx.questions.open(Purpose::MoveNotice), notice);
+            self.open
+                .insert(cx.pending_requests.open(Purpose::MoveNotice), notice);
             self.tick(cx, members);
         }
     }
@@ -163,7 +164,8 @@ impl Calls {
                 sent: 0,
                 due: cx.now,
             };
-            self.open.insert(cx.questions.open(Purpose::MoveNotice), notice);
+            self.open
+                .insert(cx.pending_requests.open(Purpose::MoveNotice), notice);
         }
         self.tick(cx, members);
     }
@@ -228,7 +230,7 @@ impl Calls {
         if !self.open.get(&ack.seq_no).is_some_and(is_conclusive) {
             return;
         }
-        cx.questions.close(ack.seq_no);
+        cx.pending_requests.close(ack.seq_no);
         let Some(notice) = self.open.remove(&ack.seq_no) else {
             return;
         };

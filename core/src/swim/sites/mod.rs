@@ -3,7 +3,7 @@
 //!
 //! A tag names the site of a host, such as its data centre. The other members of this node's site are its
 //! neighbours. A cluster over many sites needs long timeouts, because the links between sites have outages.
-//! The links inside a site are reliable, so neighbours probe each other with faster timing (a [`Pace`]). All
+//! The links inside a site are reliable, so neighbours probe each other with faster timing (a [`ProbePace`]). All
 //! other members accept their result.
 //!
 //! To accuse a member is to send a suspect message about it. A host is misplaced if its round-trip times show
@@ -56,7 +56,7 @@ const MIN_ROUND_TRIP_DRIFT_DIVISOR: u32 = 16;
 
 /// The timing of failure detection.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Pace {
+pub struct ProbePace {
     /// The time between two probes.
     pub interval: Duration,
     /// The timeout of a direct ping.
@@ -65,16 +65,20 @@ pub struct Pace {
     pub suspicion_mult: u32,
 }
 
+// The released name.
+#[doc(hidden)]
+pub use ProbePace as Pace;
+
 /// A node's site settings: the tag that names its site, and the timing within the site.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SiteSettings {
     tag: String,
-    pace: Pace,
+    pace: ProbePace,
 }
 
 impl SiteSettings {
     /// Members with the same value of `tag` form a site. Failure detection among them uses this timing.
-    pub fn new(tag: &str, pace: Pace) -> SiteSettings {
+    pub fn new(tag: &str, pace: ProbePace) -> SiteSettings {
         SiteSettings {
             tag: tag.to_owned(),
             pace,
@@ -141,7 +145,7 @@ impl Sites {
     }
 
     /// The fastest timing with which this node probes members.
-    pub fn pace(&self, config: &SwimConfig) -> Pace {
+    pub fn pace(&self, config: &SwimConfig) -> ProbePace {
         match &self.settings {
             Some(settings) if self.is_judging() => settings.pace,
             _ => config.profile.pace(),
@@ -370,7 +374,7 @@ mod tests {
             meta
         };
         let cx = &mut env.at(Time::ZERO);
-        let pace = Pace {
+        let pace = ProbePace {
             interval: Duration::from_millis(100),
             ..cx.config.profile.pace()
         };

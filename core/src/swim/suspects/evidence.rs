@@ -218,7 +218,7 @@ impl Suspects {
         }
 
         let late = cx.ack_timeout(facts);
-        let seq_no = cx.questions.open(Purpose::Suspect(id));
+        let seq_no = cx.pending_requests.open(Purpose::Suspect(id));
         let Some(evidence) = self.evidence(id) else { return };
         evidence.checks += 1;
         evidence.due = None;
@@ -384,7 +384,7 @@ impl Suspects {
         // Answers to earlier indirect pings may still arrive, so their sequence number is used again.
         let indirect = self.evidence(id).and_then(|evidence| evidence.indirect.as_ref());
         let seq_no = indirect.map(|indirect| indirect.seq_no);
-        let seq_no = seq_no.unwrap_or_else(|| cx.questions.open(Purpose::Suspect(id)));
+        let seq_no = seq_no.unwrap_or_else(|| cx.pending_requests.open(Purpose::Suspect(id)));
         let (peers, _) = view.send_indirect_pings(cx, id, &facts, seq_no);
 
         if let Some(evidence) = self.evidence(id) {
@@ -409,7 +409,7 @@ impl Suspects {
         let seq_no = indirect.seq_no;
         if let Some(evidence) = self.evidence(id) {
             evidence.indirect = Some(indirect);
-            cx.questions.keep_for_suspect(seq_no, id);
+            cx.pending_requests.keep_for_suspect(seq_no, id);
         }
         nacks
             .iter()
@@ -472,7 +472,7 @@ impl Suspects {
         };
 
         for facts in others {
-            let seq_no = cx.questions.open(Purpose::Control(id, round));
+            let seq_no = cx.pending_requests.open(Purpose::Control(id, round));
             let timeout = cx.config.profile.evidence_pause;
             cx.ping_over_stream(facts.socket(), &facts.name, seq_no, timeout);
         }

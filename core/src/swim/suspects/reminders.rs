@@ -63,7 +63,7 @@ pub fn forward(cx: &mut Context<'_>, suspicion: &mut Suspicion, record: &Record)
 
 fn ping(cx: &mut Context<'_>, record: &Record) {
     // Only a refutation ends the suspicion, so nothing waits for the ack.
-    let seq_no = cx.questions.next_seq_no();
+    let seq_no = cx.pending_requests.next_seq_no();
     cx.ping_suspect(&record.facts, record.incarnation, seq_no);
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::swim::packet::PacketBuilder;
-use crate::swim::queue::{Pace, Token};
+use crate::swim::queue::{MessageSelection, Token};
 use crate::wire::{Message, Scratch, decode_datagram};
 
 /// A test case: a peer's event "deploy" arrives at Lamport time 1, and this node then sends an event.
@@ -118,7 +118,7 @@ fn only_coalescable_events_of_the_same_name_share_a_lamport_time() {
 /// predecessor.
 pub(super) fn gossiped_events(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
     let mut packet = PacketBuilder::new(1400, 0);
-    serf.fill(&mut packet, Pace::ALL);
+    serf.fill(&mut packet, MessageSelection::ALL);
     let (plain, mut scratch) = (packet.finish(), Scratch::default());
     let mut events = Vec::new();
     for message in decode_datagram(&plain, &mut scratch).unwrap().messages {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::serf::MAX_RECENT_INTENTS;
 use crate::swim::packet::PacketBuilder;
-use crate::swim::queue::Pace;
+use crate::swim::queue::MessageSelection;
 
 #[test]
 fn only_a_newer_intent_changes_a_member_and_is_rebroadcast() {
@@ -286,8 +286,8 @@ fn a_newer_intent_replaces_a_queued_one_but_not_a_prune() {
 fn leave_intents_and_refutations_are_gossiped_with_priority() {
     let mut node = cluster(&["a"]);
     let has_priority = |node: &mut TestNode| {
-        assert!(node.serf.has_due(Pace::ALL) && !node.serf.has_urgent(Pace::ALL));
-        let has_priority = node.serf.has_priority(Pace::ALL);
+        assert!(node.serf.has_due(MessageSelection::ALL) && !node.serf.has_urgent(MessageSelection::ALL));
+        let has_priority = node.serf.has_priority(MessageSelection::ALL);
         node.take();
         has_priority
     };
@@ -299,6 +299,10 @@ fn leave_intents_and_refutations_are_gossiped_with_priority() {
     assert!(has_priority(&mut node), "it refutes a leave");
     node.leave_intent("me", 4);
     assert!(has_priority(&mut node));
-    assert!(!node.serf.has_due(Pace::ALL));
-    assert!(!node.serf.fill(&mut PacketBuilder::new(1400, 0), Pace::ALL));
+    assert!(!node.serf.has_due(MessageSelection::ALL));
+    assert!(
+        !node
+            .serf
+            .fill(&mut PacketBuilder::new(1400, 0), MessageSelection::ALL)
+    );
 }

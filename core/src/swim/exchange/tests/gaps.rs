@@ -102,7 +102,7 @@ fn a_node_in_serf_mode_does_not_fetch_missing_events() {
 fn start_push_pull(node: &mut TestNode, peer: Peer<'_>) -> Option<(String, SocketAddr)> {
     node.with(|swim, cx| sync(cx, swim.members(), SyncReason::Moved, peer));
     let dial = node.take_dials().pop()?;
-    match &node.env.shared.questions.exchanges()[&dial.id] {
+    match &node.env.shared.pending_requests.exchanges()[&dial.id] {
         Exchange::PushPull(peer) => Some((peer.name.to_string(), dial.to)),
         other => panic!("{other:?}"),
     }

@@ -252,7 +252,7 @@ fn a_peers_member_list_rebuilt_from_matching_digests_excludes_dead_members() {
     }
     let request = start_push_pull(&mut node, &mut peer);
     let reply = peer.receive_stream(addr(1), &request.plain).unwrap();
-    let Exchange::Ranges(open) = &node.env.shared.questions.exchanges()[&request.id] else {
+    let Exchange::Ranges(open) = &node.env.shared.pending_requests.exchanges()[&request.id] else {
         panic!("no ranges");
     };
     let (_, pending) = &**open;

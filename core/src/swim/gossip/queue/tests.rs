@@ -10,7 +10,7 @@ fn node(name: &str) -> Option<Subject<'_>> {
 
 fn sent(queue: &mut GossipQueue, size: usize, limit: u32) -> Vec<u8> {
     let mut packet = PacketBuilder::new(size, 0);
-    queue.fill(&mut packet, limit, Pace::ALL);
+    queue.fill(&mut packet, limit, MessageSelection::ALL);
     packet.finish()
 }
 
@@ -179,7 +179,7 @@ fn an_oversized_message_is_dropped_without_counting_as_backlog() {
     let mut queue = GossipQueue::default();
     let has_backlog = |queue: &mut GossipQueue| {
         let mut packet = PacketBuilder::new(100, 0);
-        queue.fill(&mut packet, 9, Pace::ALL)
+        queue.fill(&mut packet, 9, MessageSelection::ALL)
     };
     queue.push(None, vec![0; 100], None);
     assert!(!has_backlog(&mut queue), "no next packet has room for it");
@@ -204,11 +204,11 @@ fn pruning_drops_the_most_transmitted_messages() {
 #[derive(Clone, Debug)]
 enum Op {
     Push(Option<u8>, usize),
-    Fill(usize, u32, Pace),
+    Fill(usize, u32, MessageSelection),
     Prune(usize),
 }
 
-fn pace() -> impl Strategy<Value = Pace> {
+fn selection() -> impl Strategy<Value = MessageSelection> {
     let turn = prop::option::of((0..2u32).prop_map(|which| (which, 2)));
     let lane = (1..4u32, 0..3u32, turn).prop_map(|(lanes, lane, turn)| Lane {
         lanes,
@@ -217,7 +217,7 @@ fn pace() -> impl Strategy<Value = Pace> {
     });
     let share = Share { percent: 75, most: 2 };
     let part = prop::sample::select(vec![Part::All, Part::Early(share), Part::Rest(share)]);
-    (part, prop::option::of(lane)).prop_map(|(part, lane)| Pace { part, lane })
+    (part, prop::option::of(lane)).prop_map(|(part, lane)| MessageSelection { part, lane })
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -225,7 +225,7 @@ fn op() -> impl Strategy<Value = Op> {
     let len = prop_oneof![9 => 1..12usize, 1 => Just(60)];
     prop_oneof![
         6 => (prop::option::of(0..6u8), len).prop_map(|(subject, len)| Op::Push(subject, len)),
-        3 => (20..60usize, 0..4u32, pace()).prop_map(|(size, limit, pace)| Op::Fill(size, limit, pace)),
+        3 => (20..60usize, 0..4u32, selection()).prop_map(|(size, limit, selection)| Op::Fill(size, limit, selection)),
         1 => (0..8usize).prop_map(Op::Prune),
     ]
 }
@@ -248,7 +248,7 @@ impl Model {
         self.items.push((number, len, 0, subject));
     }
 
-    fn fill(&mut self, packet: &mut PacketBuilder, limit: u32, pace: Pace) {
+    fn fill(&mut self, packet: &mut PacketBuilder, limit: u32, selection: MessageSelection) {
         let longest = packet.whole();
         self.end(|item| item.1 > longest);
         self.items
@@ -257,12 +257,12 @@ impl Model {
         let mut retired = Vec::new();
         for item in &mut self.items {
             let is_early = item.2 < 2 && 100 * item.2 < 75 * limit;
-            let is_part = match pace.part {
+            let is_part = match selection.part {
                 Part::All => true,
                 Part::Early(_) => is_early,
                 Part::Rest(_) => !is_early,
             };
-            let is_lane = pace.lane.is_none_or(|lane| {
+            let is_lane = selection.lane.is_none_or(|lane| {
                 let turn = lane.turn.map_or(item.2 / lane.lanes, |(which, of)| {
                     which + item.2 / lane.lanes / of * of
                 });
@@ -298,10 +298,10 @@ proptest! {
                     queue.push(name.as_deref().and_then(node), vec![number as u8; len], Some(Token(number)));
                     model.push(number, subject, len);
                 }
-                Op::Fill(size, limit, pace) => {
+                Op::Fill(size, limit, selection) => {
                     let mut packets = [PacketBuilder::new(size, 0), PacketBuilder::new(size, 0)];
-                    queue.fill(&mut packets[0], limit, pace);
-                    model.fill(&mut packets[1], limit, pace);
+                    queue.fill(&mut packets[0], limit, selection);
+                    model.fill(&mut packets[1], limit, selection);
                     let [real, expected] = packets.map(|packet| packet.finish());
                     prop_assert_eq!(real, expected);
                 }

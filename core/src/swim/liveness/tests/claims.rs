@@ -111,7 +111,10 @@ fn new_tags_are_gossiped_eagerly_unless_they_come_with_a_restart() {
                 ..alive("b", 2, 2)
             },
         );
-        assert_eq!(liveness.view.sender.queue.has_priority(Pace::ALL, 4), !has_left);
+        assert_eq!(
+            liveness.view.sender.queue.has_priority(MessageSelection::ALL, 4),
+            !has_left
+        );
     }
 }
 
@@ -253,7 +256,7 @@ fn a_higher_incarnation_is_gossiped_eagerly_only_if_it_is_a_refutation() {
             } else {
                 assert!(liveness.handle_cached_alive(cx, &bytes(alive("b", 2, 2))));
             }
-            let is_eager = liveness.view.sender.queue.has_priority(Pace::ALL, 4);
+            let is_eager = liveness.view.sender.queue.has_priority(MessageSelection::ALL, 4);
             assert_eq!(is_eager, is_suspect, "decoded: {is_decoded}");
         }
     }

@@ -1,6 +1,6 @@
 //! The host's own addresses, and which of them this node may announce.
 //!
-//! A [`Home`] is an IP address with a port.
+//! An [`AnnouncedAddr`] is an IP address with a port.
 //!
 //! See [`crate::swim::path::address`] for the terms.
 
@@ -11,7 +11,7 @@ use super::first_choice::FirstChoice;
 use super::local_address::LocalAddress;
 use crate::addr::{RawAddr, is_private};
 use crate::swim::Context;
-use crate::swim::path::client::Home;
+use crate::swim::path::guest::AnnouncedAddr;
 use crate::time::Time;
 
 /// The maximum number of local addresses in one connectivity check. Each costs every asked gateway a
@@ -28,7 +28,7 @@ pub struct Candidates {
     /// fixed.
     host_addresses: Option<Vec<LocalAddress>>,
     /// The chosen local address. A guest, which announces a gateway's port, shows it only in its tag.
-    chosen: Option<Home>,
+    chosen: Option<AnnouncedAddr>,
     /// The interface on which the chosen address was last seen.
     interface: Option<String>,
     /// Since when the host has lacked the chosen address.
@@ -105,7 +105,7 @@ impl Candidates {
     }
 
     /// Makes `home` the chosen address.
-    pub fn choose(&mut self, now: Time, home: Home) {
+    pub fn choose(&mut self, now: Time, home: AnnouncedAddr) {
         self.chosen = Some(home);
         self.interface = None;
         self.vanished_at = None;
@@ -153,7 +153,7 @@ impl Candidates {
         }
     }
 
-    pub fn chosen(&self) -> Option<Home> {
+    pub fn chosen(&self) -> Option<AnnouncedAddr> {
         self.chosen
     }
 
@@ -194,14 +194,14 @@ impl Candidates {
     }
 
     /// The first choice, if the host has it and may announce it.
-    fn available_first_choice(&self) -> Option<Home> {
+    fn available_first_choice(&self) -> Option<AnnouncedAddr> {
         let first = self.first_choice.best_available()?;
         self.with_gossip_port(self.announceable_addresses().find(|local| local.ip == first.ip)?)
     }
 
     /// A better address than the chosen one: the first choice or, while that is gone, the routed address with
     /// which the node would start now.
-    pub fn better_address(&self) -> Option<Home> {
+    pub fn better_address(&self) -> Option<AnnouncedAddr> {
         let is_on_fallback = self.vanished_at.is_none() && self.fallback_from().is_some();
         let stand_in = || {
             self.with_gossip_port(
@@ -276,7 +276,7 @@ impl Candidates {
     }
 
     /// The address to announce while no member can test one.
-    pub fn best_untested_address(&self) -> Option<Home> {
+    pub fn best_untested_address(&self) -> Option<AnnouncedAddr> {
         self.available_first_choice()
             .or_else(|| self.with_gossip_port(self.startup_address()?))
     }
@@ -294,12 +294,12 @@ impl Candidates {
     }
 
     /// The source address of the route to the cluster, if it may be announced.
-    pub fn route_source_address(&self) -> Option<Home> {
+    pub fn route_source_address(&self) -> Option<AnnouncedAddr> {
         self.with_gossip_port(self.announceable_addresses().find(|local| local.is_routed)?)
     }
 
     /// The address that a guest should switch to in its tag, if there is a better one than the chosen one.
-    pub fn better_guest_tag_address(&self) -> Option<Home> {
+    pub fn better_guest_tag_address(&self) -> Option<AnnouncedAddr> {
         if self.vanished_at.is_none() {
             return self.better_address();
         }
@@ -312,7 +312,7 @@ impl Candidates {
     }
 
     /// The addresses to test, best first: the first choice, the chosen one, the source of the route, then the others.
-    pub fn addresses_to_test(&self) -> Vec<Home> {
+    pub fn addresses_to_test(&self) -> Vec<AnnouncedAddr> {
         let own = if self.vanished_at.is_none() {
             self.chosen
         } else {
@@ -353,7 +353,7 @@ impl Candidates {
 
     /// Combines a local IP address with the gossip port. Members compare addresses byte by byte, so the
     /// result has the same encoding (4 or 16 bytes) as the configured address.
-    fn with_gossip_port(&self, local: &LocalAddress) -> Option<Home> {
+    fn with_gossip_port(&self, local: &LocalAddress) -> Option<AnnouncedAddr> {
         let (own, port) = self.chosen?;
         Some(match own {
             RawAddr::V4(_) => (local.ip.into(), port),

@@ -18,8 +18,8 @@ use rand::RngExt;
 
 use super::candidates::Candidates;
 use super::survey::{GATEWAYS_MAX, MemberListSummary};
-use crate::swim::path::client::Home;
 use crate::swim::path::dial_back::{self, DIAL_TIMEOUT};
+use crate::swim::path::guest::AnnouncedAddr;
 use crate::swim::pending::{Exchange, Purpose};
 use crate::swim::{Context, Egress, encoded};
 use crate::time::Time;
@@ -77,7 +77,7 @@ pub struct ConnectivityCheck {
 /// One address under test, and its results so far.
 #[derive(Debug)]
 struct TestedAddress {
-    address: Home,
+    address: AnnouncedAddr,
     quorum: Quorum,
     /// The random id of the dial-backs to this address.
     dial_back_id: u64,
@@ -98,10 +98,10 @@ impl ConnectivityCheck {
     pub fn begin(
         cx: &mut Context<'_>,
         survey: MemberListSummary,
-        homes: Vec<(Home, Quorum)>,
+        homes: Vec<(AnnouncedAddr, Quorum)>,
     ) -> ConnectivityCheck {
         let gateways = &survey.gateways[..survey.gateways.len().min(GATEWAYS_MAX)];
-        let ask = |((addr, port), quorum): (Home, Quorum)| {
+        let ask = |((addr, port), quorum): (AnnouncedAddr, Quorum)| {
             let id = cx.rng.random();
             let plain = dial_back::encode_dial_back(DialBack {
                 addr: addr.as_bytes(),
@@ -122,7 +122,7 @@ impl ConnectivityCheck {
                 address: (addr, port),
                 quorum,
                 dial_back_id: id,
-                seq_no: cx.questions.open(Purpose::Echo),
+                seq_no: cx.pending_requests.open(Purpose::Echo),
                 pending_count: gateways.len(),
                 reached_count: 0,
                 unreached_count: 0,
@@ -283,13 +283,13 @@ impl ConnectivityCheck {
     }
 
     /// Each address with its evidence, in the order of preference.
-    pub fn results(&self) -> impl Iterator<Item = (Home, Evidence)> {
+    pub fn results(&self) -> impl Iterator<Item = (AnnouncedAddr, Evidence)> {
         let result = |tested: &TestedAddress| (tested.address, tested.evidence(self.gateways_asked));
         self.addresses.iter().map(result)
     }
 
     /// The best address with exactly this evidence.
-    pub fn best_address_with(&self, wanted: Evidence) -> Option<Home> {
+    pub fn best_address_with(&self, wanted: Evidence) -> Option<AnnouncedAddr> {
         let found = self.results().find(|(_, evidence)| *evidence == wanted);
         found.map(|(home, _)| home)
     }
@@ -320,7 +320,7 @@ impl ConnectivityCheck {
     /// Stops waiting for echoes.
     pub fn cancel_echo_requests(&self, cx: &mut Context<'_>) {
         for tested in &self.addresses {
-            cx.questions.close(tested.seq_no);
+            cx.pending_requests.close(tested.seq_no);
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::swim::detector::Detector;
 use crate::swim::exchange::joins::{JoinMode, port_timeout};
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::members::{Record, State as MemberState};
-use crate::swim::path::client::{Home, Via};
+use crate::swim::path::guest::{AnnouncedAddr, GuestAllocations};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, SyncReason};
 use crate::time::Time;
@@ -112,7 +112,9 @@ impl AddressSelector {
             Some(_) => {
                 self.catch_up_at = None;
                 // A random member may be the gateway that has failed, or one of its guests.
-                let gateway = self.active_gateway_allocations().and_then(Via::gateway);
+                let gateway = self
+                    .active_gateway_allocations()
+                    .and_then(GuestAllocations::gateway);
                 let peer = gateway.or(self.monitor.recent_peer(cx));
                 sync(cx, detector.members(), SyncReason::Moved, peer.into());
             }
@@ -237,7 +239,7 @@ impl AddressSelector {
             Obstacle::Vanished => self.candidates.vanished_at().is_none(),
             Obstacle::GatewayDown => self
                 .active_gateway_allocations()
-                .is_some_and(Via::is_gateway_answering),
+                .is_some_and(GuestAllocations::is_gateway_answering),
             _ => false,
         };
         if is_back && self.pending_address.is_none() {
@@ -403,12 +405,12 @@ impl AddressSelector {
         if let Some(gateway) = self
             .active_gateway_allocations()
             .filter(|via| !via.is_gateway_answering())
-            .and_then(Via::gateway)
+            .and_then(GuestAllocations::gateway)
         {
             survey.gateways.retain(|listed| *listed != gateway);
         }
 
-        let quorum = |(addr, port): Home| match survey.own_entry {
+        let quorum = |(addr, port): AnnouncedAddr| match survey.own_entry {
             _ if goal == CheckGoal::RetestBetterAddress => Quorum::AllAsked,
             Some(listing) if is_first && listing.addr == addr.socket(port) => Quorum::One,
             None if is_first && cx.config.incarnation > 1 => Quorum::OneAndEcho,
@@ -522,7 +524,7 @@ impl AddressSelector {
                     {own}, so it becomes a guest of the gateway {gateway} (disable with -via=none)");
             }
             self.gateway_client
-                .get_or_insert_with(|| Via::new(cx))
+                .get_or_insert_with(|| GuestAllocations::new(cx))
                 .offer_gateways(cx, &gateways);
             let until = Some(cx.now + port_timeout(cx));
             match self.state {
@@ -636,7 +638,7 @@ impl AddressSelector {
             warn!(target: "memberlist", "Members cannot reach this host at {own} (NAT or firewall), so it becomes \
                 the guest of a gateway (disable with -via=none)");
             self.gateway_client
-                .insert(Via::new(cx))
+                .insert(GuestAllocations::new(cx))
                 .offer_gateways(cx, &gateways);
             return;
         }

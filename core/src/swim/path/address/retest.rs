@@ -16,7 +16,7 @@ use super::{AddressPolicy, AddressSelector, CheckGoal, State};
 use crate::swim::Context;
 use crate::swim::detector::Detector;
 use crate::swim::members::State as MemberState;
-use crate::swim::path::client::Home;
+use crate::swim::path::guest::AnnouncedAddr;
 use crate::time::Time;
 use crate::wire::{GATEWAY, GUEST, has_tag};
 
@@ -39,7 +39,7 @@ pub struct RetestSchedule {
     /// The current interval, which doubles after each failed test.
     interval: Duration,
     /// The address that has passed the last test.
-    last_passed_address: Option<Home>,
+    last_passed_address: Option<AnnouncedAddr>,
 }
 
 impl RetestSchedule {

@@ -11,7 +11,7 @@ use super::watch::monitor_interval;
 use super::{AddressSelector, Obstacle, State};
 use crate::swim::detector::Detector;
 use crate::swim::exchange::scheduler::sync;
-use crate::swim::path::client::Home;
+use crate::swim::path::guest::AnnouncedAddr;
 use crate::swim::{Context, SyncReason};
 
 /// How long an unreachable node searches for another address before it logs a warning.
@@ -66,7 +66,7 @@ impl AddressSelector {
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
-        home: Home,
+        home: AnnouncedAddr,
         reason: TransitionReason,
     ) {
         let (ip, port) = home;

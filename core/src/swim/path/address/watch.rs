@@ -116,7 +116,7 @@ impl ReachabilityMonitor {
         self.first_list_at = None;
         self.reset_list_request_backoff();
         if let Some((seq_no, _)) = self.pending_ping.take() {
-            cx.questions.close(seq_no);
+            cx.pending_requests.close(seq_no);
         }
     }
 
@@ -238,8 +238,8 @@ impl ReachabilityMonitor {
         {
             let open = self
                 .pending_ping
-                .filter(|(seq_no, _)| cx.questions.get(*seq_no).is_some());
-            let seq_no = open.map_or_else(|| cx.questions.open(Purpose::Watch), |(seq_no, _)| seq_no);
+                .filter(|(seq_no, _)| cx.pending_requests.get(*seq_no).is_some());
+            let seq_no = open.map_or_else(|| cx.pending_requests.open(Purpose::Watch), |(seq_no, _)| seq_no);
             self.pending_ping = Some((seq_no, cx.now));
             cx.ping(&witness, seq_no);
         }

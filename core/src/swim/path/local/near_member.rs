@@ -156,7 +156,7 @@ impl NearMember {
         is_after_failed_probe: bool,
     ) -> impl Iterator<Item = (SocketAddr, u32)> + use<> {
         self.close_round(cx);
-        let mut ask = || cx.questions.open(Purpose::Nearby(announced));
+        let mut ask = || cx.pending_requests.open(Purpose::Nearby(announced));
         let near = ask();
         let far = self.allows_gossip.then(ask);
         if self.allows_gossip {
@@ -222,10 +222,10 @@ impl NearMember {
     pub fn close_round(&mut self, cx: &mut Context<'_>) {
         let Some(round) = &mut self.round else { return };
         if let Some(seq_no) = round.announced_seq_no.take() {
-            cx.questions.close(seq_no);
+            cx.pending_requests.close(seq_no);
         }
         if let Some(seq_no) = round.near_seq_no.take() {
-            cx.questions.close(seq_no);
+            cx.pending_requests.close(seq_no);
             self.unanswered_pings = self.unanswered_pings.saturating_add(1);
             self.near_addr_works &= self.unanswered_pings < UNANSWERED_PINGS_MAX;
         }

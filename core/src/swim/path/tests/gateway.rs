@@ -9,7 +9,7 @@ use crate::swim::delegate::StreamId;
 use crate::swim::encoded;
 use crate::swim::failure::Cause;
 use crate::swim::members::{Record, State};
-use crate::swim::path::server::{GatewayLimits, GuestCounts};
+use crate::swim::path::gateway::{GatewayLimits, GuestCounts};
 use crate::swim::test_node::*;
 use crate::wire::ext::{DialBack, GuestMessage, Parcel, Visit};
 use crate::wire::message::{Ping, StreamMessage};

@@ -9,7 +9,7 @@ use super::network::{Network, Service};
 use crate::swim::delegate::StreamId;
 use crate::swim::encoded;
 use crate::swim::members::{Record, State};
-use crate::swim::path::client::Via;
+use crate::swim::path::guest::GuestAllocations;
 use crate::swim::test_node::*;
 use crate::swim::{Context, Swim};
 use crate::wire::ext::{GuestMessage, Parcel};
@@ -32,7 +32,7 @@ fn guest_of_g2(peers: &[Record]) -> Network {
     net
 }
 
-fn with_via<T>(net: &mut Network, call: impl FnOnce(&mut Via, &mut Context<'_>) -> T) -> T {
+fn with_via<T>(net: &mut Network, call: impl FnOnce(&mut GuestAllocations, &mut Context<'_>) -> T) -> T {
     net.node
         .with(|swim: &mut Swim, cx| call(swim.gateway_client_mut().unwrap(), cx))
 }

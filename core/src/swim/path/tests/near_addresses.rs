@@ -85,8 +85,10 @@ fn working(node: &TestNode) -> Vec<(String, SocketAddr)> {
 
 /// The number of pings of the node that still wait for an ack.
 fn open_pings(node: &TestNode) -> usize {
-    let questions = &node.env.shared.questions;
-    (0..200).filter(|&seq_no| questions.get(seq_no).is_some()).count()
+    let pending_requests = &node.env.shared.pending_requests;
+    (0..200)
+        .filter(|&seq_no| pending_requests.get(seq_no).is_some())
+        .count()
 }
 
 /// It goes to the site-local address only if that alone answers.

@@ -555,7 +555,7 @@ impl Network {
         };
 
         let source = RawAddr::from_bytes(ping.source_addr).map(|addr| addr.socket(ping.source_port));
-        match self.node.env.shared.questions.get(ping.seq_no) {
+        match self.node.env.shared.pending_requests.get(ping.seq_no) {
             Some(Purpose::Echo) => self.record(&format!("echo {}", source.unwrap().ip())),
             Some(Purpose::Gateway) => self.trace("ping", to),
             Some(Purpose::Watch) => {}

@@ -8,7 +8,7 @@ use super::network::{Network, Service, USER_STATE};
 use crate::swim::encoded;
 use crate::swim::gossip::queue::Token;
 use crate::swim::members::{Record, State};
-use crate::swim::path::server::GatewayLimits;
+use crate::swim::path::gateway::GatewayLimits;
 use crate::swim::test_node::*;
 use crate::swim::timers::Timer;
 use crate::wire::message::{Message, Ping};

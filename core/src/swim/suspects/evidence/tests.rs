@@ -49,14 +49,14 @@ fn accuse(swim: &mut Swim, now: Time, node: &str, from: &str, refused: bool, env
 
 /// Completes the pending TCP pings of suspects and controls as `case` prescribes.
 fn end_streams(swim: &mut Swim, now: Time, case: Case, env: &mut TestEnv) {
-    let exchanges = env.shared.questions.exchanges().iter();
+    let exchanges = env.shared.pending_requests.exchanges().iter();
     let pings = exchanges.filter_map(|(&id, exchange)| match exchange {
         Exchange::Ping(seq_no) => Some((id, *seq_no)),
         _ => None,
     });
 
     for (id, seq_no) in pings.collect::<Vec<_>>() {
-        let (seq_no, answers) = match env.shared.questions.get(seq_no) {
+        let (seq_no, answers) = match env.shared.pending_requests.get(seq_no) {
             Some(Purpose::Control(..)) => (0, case.controls),
             Some(Purpose::Suspect(_)) => (seq_no, false),
             _ => continue,
@@ -227,7 +227,7 @@ fn about_five_members_check_a_suspect_in_a_cluster_of_any_size() {
                     .handle_alive(&mut env.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
             }
             accuse(&mut swim, Time::ZERO, "n2", "n3", false, &mut env);
-            checks += env.shared.questions.exchanges().len();
+            checks += env.shared.pending_requests.exchanges().len();
         }
         // Every member but one receives the suspect message.
         let checkers = checks as f64 / 200.0 * f64::from(members - 1);

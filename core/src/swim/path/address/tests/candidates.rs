@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::swim::path::address::candidates::Candidates;
-use crate::swim::path::client::Home;
+use crate::swim::path::guest::AnnouncedAddr;
 use crate::swim::test_node::*;
 use crate::time::Time;
 
@@ -39,7 +39,7 @@ fn after(own: &str, steps: &str) -> Candidates {
     candidates
 }
 
-fn show(homes: impl IntoIterator<Item = Home>) -> String {
+fn show(homes: impl IntoIterator<Item = AnnouncedAddr>) -> String {
     Vec::from_iter(homes.into_iter().map(|(addr, _)| addr.to_string())).join(" ")
 }
 

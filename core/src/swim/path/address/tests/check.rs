@@ -179,7 +179,7 @@ fn a_connectivity_check_answers_only_the_dial_backs_that_it_requested() {
     assert_eq!(check.reply_to_dial_back(&own_request), None);
 
     node.with(|_, cx| check.cancel_echo_requests(cx));
-    assert!(node.env.shared.questions.get(1).is_none());
+    assert!(node.env.shared.pending_requests.get(1).is_none());
 }
 
 /// A ping leaves from the tested address in a retest, or if the route has another source address.

@@ -112,11 +112,11 @@ fn a_node_pings_a_peer_after_two_intervals_without_inbound_packets() {
     assert_eq!(pings, [None, Some(1), None, Some(1), Some(1)]);
 
     // The node forgets a ping after many newer ones.
-    node.env.shared.questions.close(1);
+    node.env.shared.pending_requests.close(1);
     assert_eq!(ping(&mut node, 500), Some(2));
 
     node.with(|_, cx| watch.note_address_reached(cx));
-    assert!(node.env.shared.questions.get(2).is_none());
+    assert!(node.env.shared.pending_requests.get(2).is_none());
 
     node.set_state("n2", State::Dead);
     node.now += Duration::from_secs(2);

@@ -259,9 +259,9 @@ fn a_local_address_change_cancels_the_pending_echo_requests_of_a_connectivity_ch
     net.block("10.0.0.1");
     net.skip(14);
     let open_echoes = |net: &Network| {
-        let questions = &net.node.env.shared.questions;
+        let pending_requests = &net.node.env.shared.pending_requests;
         (0..200)
-            .filter(|&seq_no| matches!(questions.get(seq_no), Some(Purpose::Echo)))
+            .filter(|&seq_no| matches!(pending_requests.get(seq_no), Some(Purpose::Echo)))
             .count()
     };
     assert_eq!(open_echoes(&net), 2);

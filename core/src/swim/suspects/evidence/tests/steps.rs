@@ -77,7 +77,7 @@ impl Fixture {
     }
 
     fn streams(&self) -> usize {
-        self.env.shared.questions.exchanges().len()
+        self.env.shared.pending_requests.exchanges().len()
     }
 
     fn has_failed(&self) -> bool {

@@ -22,14 +22,14 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use tracing::{debug, info, warn};
 
-pub use super::allocation::Home;
+pub use super::allocation::AnnouncedAddr;
 use super::allocation::{Allocation, GuestIdentity, MIN_RETRY_INTERVAL};
 use crate::addr::RawAddr;
 use crate::hash::stable_hash;
 use crate::swim::delegate::{ExchangeId, StreamId};
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::members::{Facts, Members, Record, State};
-use crate::swim::pending::{Exchange, Questions};
+use crate::swim::pending::{Exchange, PendingRequests};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, SyncReason, encoded};
 use crate::time::Time;
@@ -60,7 +60,7 @@ const RELAYED_STREAM_BIT: u64 = 1 << 63;
 
 /// A guest's allocations: the active one, through which members reach this node, and a spare.
 #[derive(Debug)]
-pub struct Via {
+pub struct GuestAllocations {
     /// A random id of this process, by which a gateway tells apart two guests with the same name.
     process_id: u64,
     /// The gateway that the user has configured, once its name is resolved. It is preferred to all others.
@@ -83,17 +83,17 @@ pub struct Via {
     /// Since when the spare has had an open port while this node still has no address.
     spare_ready_since: Option<Time>,
     /// The gateway's IP address and port that this node announces.
-    announced_address: Option<Home>,
-    /// True if the address to announce has changed since the last call of [`Via::take_home`].
+    announced_address: Option<AnnouncedAddr>,
+    /// True if the address to announce has changed since the last call of [`GuestAllocations::take_home`].
     has_moved: bool,
     /// The ids of the relayed streams whose message is being fetched from the gateway.
     streams_being_fetched: BTreeSet<u64>,
 }
 
-impl Via {
+impl GuestAllocations {
     /// Creates the state of a guest that has no gateway and no port yet.
-    pub fn new(cx: &mut Context<'_>) -> Via {
-        Via {
+    pub fn new(cx: &mut Context<'_>) -> GuestAllocations {
+        GuestAllocations {
             process_id: cx.rng.random(),
             configured_gateway: None,
             active_allocation: None,
@@ -131,7 +131,7 @@ impl Via {
     }
 
     /// Takes the address that this node has to announce from now on.
-    pub fn take_home(&mut self) -> Option<Home> {
+    pub fn take_home(&mut self) -> Option<AnnouncedAddr> {
         if std::mem::take(&mut self.has_moved) {
             self.announced_address
         } else {
@@ -692,7 +692,7 @@ impl Via {
     /// the gateway's address and the encoded message.
     pub fn send_back(
         &self,
-        questions: &mut Questions,
+        pending_requests: &mut PendingRequests,
         stream: StreamId,
         reply: &[u8],
     ) -> Option<(ExchangeId, SocketAddr, Vec<u8>)> {
@@ -700,7 +700,7 @@ impl Via {
             return None;
         }
         let gateway = self.gateway()?;
-        let id = questions.open_exchange(Exchange::UserMessage(gateway));
+        let id = pending_requests.open_exchange(Exchange::UserMessage(gateway));
         Some((
             id,
             gateway,
