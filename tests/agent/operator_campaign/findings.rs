@@ -31,7 +31,7 @@ pub enum Violation {
     SilentLockout,
     /// A host is locked out by a command that should have waited for its restart.
     RestartNotAwaited,
-    /// The log of a locked-out host does not name the key as the cause, or the fix if the host has the new key.
+    /// The log of a locked-out host does not name the key as the cause, or the new key if the host has it.
     CauseNotNamed,
     /// A locked-out host does not use the new key after the steps that its log or the manual names.
     CureFails,

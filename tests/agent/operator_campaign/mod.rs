@@ -14,6 +14,7 @@ mod cluster;
 mod findings;
 mod host;
 mod journal;
+mod lockouts;
 mod model;
 mod owners;
 mod scenarios;

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::Instant;
 
-use super::actions::{SERF_HOST, Signal};
+use super::actions::SERF_HOST;
 use super::cluster::{Cluster, KEY_TIMEOUT, POLL_INTERVAL, TIMEOUT};
 use super::findings::{Finding, Violation};
 use super::host::{Host, key};
 use super::model::events::Observations;
 use super::model::jobs::Jobs;
 use super::model::keys::Ring;
-use crate::keys::recovery_tokens::install_token;
 
 impl Cluster {
     pub fn settle(&mut self) {
@@ -57,90 +56,11 @@ impl Cluster {
         }
     }
 
-    fn rings(&self) -> Vec<(usize, Ring)> {
+    pub fn rings(&self) -> Vec<(usize, Ring)> {
         self.members(0)
             .into_iter()
             .map(|host| (host, self.hosts[host].ring()))
             .collect()
-    }
-
-    /// Checks that each lockout is permitted, and then gives the hosts the newest key.
-    fn readmit(&mut self) {
-        let rings = self.rings();
-        let newest = self.keys.newest(&rings);
-        let mut locked_out = rings.clone();
-        locked_out.retain(|(_, ring)| self.keys.is_locked_out(ring, &rings));
-        if locked_out.is_empty() {
-            return;
-        }
-
-        self.journal.note(format_args!(
-            "hosts with their keys: {rings:?}; locked out: {locked_out:?}"
-        ));
-        let fix = advice(newest);
-        self.require(|cluster| {
-            let judge = |(host, ring): &(usize, Ring)| {
-                let model = &cluster.keys;
-                let seen = &cluster.hosts[*host];
-                if model.must_recover(*host) {
-                    let detail = format!("it has not fetched key {newest}");
-                    return vec![
-                        (seen.ring()[0] != newest)
-                            .then(|| Finding::pending(Violation::NoReturn, *host, detail)),
-                    ];
-                }
-                let fix = ring.contains(&newest).then_some(fix.as_str());
-                vec![
-                    model.check_lockout(*host),
-                    model.check_lockout_log(*host, &seen.log_since_start(), fix),
-                ]
-            };
-            locked_out.iter().flat_map(judge).flatten().collect()
-        });
-
-        // Not only those that are locked out: a host with just the new key cannot read one that still uses the old key.
-        for (host, _) in rings.iter().filter(|(_, ring)| ring[0] != newest) {
-            self.events.replace_key(*host);
-            if self.hosts[*host].ring()[0] != newest {
-                self.give_key(*host, newest, &rings);
-            }
-        }
-    }
-
-    /// Follows the advice in the host's log if there is any, and otherwise docs/keys.md#a-member-missed-a-rotation.
-    fn give_key(&mut self, host: usize, number: usize, rings: &[(usize, Ring)]) {
-        let fingerprint = key(number).fingerprint().to_string();
-        let knows_host_keys = |host| self.setup.has_keyring_files && !self.keys.is_exempt(host);
-        let can_issue = |(issuer, ring): &&(usize, Ring)| *ring == [number] && knows_host_keys(*issuer);
-        let issuer = if knows_host_keys(host) {
-            rings.iter().find(can_issue)
-        } else {
-            None
-        };
-
-        if self.hosts[host].log_since_start().contains(&advice(number)) {
-            let is_refused = self.cli(host, &["keys", "use", KEY_TIMEOUT, &fingerprint]).code != Some(0);
-            let behind = rings.iter().filter(|(_, ring)| ring[0] != number).count();
-            if is_refused && 2 * behind >= rings.len() {
-                self.cli(host, &["keys", "use", "-force", &fingerprint]);
-            }
-        } else if let Some(&(issuer, _)) = issuer {
-            let name = self.hosts[host].agent.name().to_owned();
-            let token = self.cli(issuer, &["keys", "token", &name]).stdout;
-            self.journal.command(&name, "fyrd keys install -here <token");
-            self.journal
-                .note(install_token(&self.hosts[host].agent, &token).stderr);
-        } else {
-            self.stop(&[host], Signal::Term);
-            self.configure_key(host, number);
-            self.start(host);
-        }
-
-        self.require(|cluster| {
-            let ring = cluster.hosts[host].ring();
-            let detail = format!("it has the keys {ring:?}");
-            Vec::from_iter((ring[0] != number).then(|| Finding::pending(Violation::CureFails, host, detail)))
-        });
     }
 
     /// Each host lists exactly the hosts of its cluster as alive. Hosts that cannot find it are joined by a peer.
@@ -243,9 +163,4 @@ impl Cluster {
     fn observations(&self) -> Vec<Observations> {
         self.hosts.iter().map(Host::observations).collect()
     }
-}
-
-/// The command that readmits a host which has this key, but does not use it.
-fn advice(number: usize) -> String {
-    format!("fyrd keys use {}", key(number).fingerprint())
 }

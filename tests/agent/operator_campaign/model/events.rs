@@ -55,8 +55,6 @@ struct Expectation {
     is_flushed: bool,
     /// The host has crashed or lost its snapshot, and may have forgotten the run.
     may_be_forgotten: bool,
-    /// The host does not pass the event on, because it was configured with a key that it never had.
-    is_withheld: bool,
     agent_was_stopped: bool,
 }
 
@@ -134,13 +132,6 @@ impl Events {
         for (handler, expectation) in self.open_expectations(host) {
             expectation.is_required &= handler != Handler::Audit;
         }
-    }
-
-    /// Records a manual key change. The host still catches up, but need not pass on events that only it has.
-    pub fn replace_key(&mut self, host: usize) {
-        self.sent_by(host).for_each(|event| event.may_be_lost = true);
-        self.open_expectations(host)
-            .for_each(|(_, expectation)| expectation.is_withheld = true);
     }
 
     pub fn lose_snapshot(&mut self, host: usize) {
@@ -259,9 +250,8 @@ impl Events {
         let event = &self.events[number];
         let is_witness = |(host, observed): (&Host, &Observations)| {
             let expectation = host.expectations.get(&(number, Handler::Deploy));
-            expectation.is_some_and(|expectation| {
-                expectation.is_required && !expectation.may_be_forgotten && !expectation.is_withheld
-            }) && observed.runs_of(number, Handler::Deploy).next().is_some()
+            expectation.is_some_and(|expectation| expectation.is_required && !expectation.may_be_forgotten)
+                && observed.runs_of(number, Handler::Deploy).next().is_some()
         };
         !event.may_be_lost || self.hosts.iter().zip(observations).any(is_witness)
     }

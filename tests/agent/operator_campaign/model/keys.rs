@@ -215,11 +215,12 @@ impl Keys {
         Some(Finding::new(violation, host, detail.to_owned()))
     }
 
-    /// Checks the log of a locked-out host since its start. `fix` is the command that it must name if it has the key.
-    pub fn check_lockout_log(&self, host: usize, log: &str, fix: Option<&str>) -> Option<Finding> {
-        let texts = fix.map_or(vec!["different key", "No installed keys could decrypt"], |fix| {
-            vec![fix]
-        });
+    /// Checks the log of a locked-out host since its start. `cause` is what it must say if it has the new key.
+    pub fn check_lockout_log(&self, host: usize, log: &str, cause: Option<&str>) -> Option<Finding> {
+        let texts = cause.map_or(
+            vec!["different key", "No installed keys could decrypt"],
+            |cause| vec![cause],
+        );
         let is_fine = self.hosts[host].is_exempt || texts.iter().any(|text| log.contains(text));
         (!is_fine).then(|| {
             Finding::pending(
