@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The number of hosts at the start.
+/// The number of hosts at the start, or once a cluster that starts alone has grown.
 pub const HOSTS: usize = 5;
 
 /// The host that runs Serf, if one does.
@@ -20,6 +20,8 @@ pub struct Setup {
     pub has_independent_handlers: bool,
     /// The hosts of the second cluster have the names of the first two hosts.
     pub has_equal_names: bool,
+    /// The cluster starts with one host instead of [`HOSTS`].
+    pub starts_alone: bool,
 }
 
 /// One step of an operator. A step that needs a running agent does nothing if the host is down.
@@ -27,16 +29,22 @@ pub struct Setup {
 pub enum Action {
     /// Sends the next event from this host.
     Send(usize),
+    /// Sends a query from this host, and waits until it has ended.
+    Query(usize),
     /// Starts a key command on this host in the background, after the previous one has finished. Skipped if an earlier
     /// one has failed.
     Keys(usize, KeyStep),
     /// Waits for the key command, but no longer than this.
     AwaitKeys(Duration),
+    /// Waits until host 0, which is alone, has finished its rotation. Its new key then counts as the cluster's key.
+    AdoptKey,
     /// Makes the cluster's key the configured key of this host. The agent sees it at its next start.
     ConfigureKey(usize),
     /// Signals these hosts at once, and waits until they have exited.
     Stop(Vec<usize>, Signal),
     Start(usize),
+    /// Stops all hosts of a settled cluster except host 0, which runs `force-leave` for them once it is alone.
+    Shrink(Signal),
     /// These hosts of a settled cluster leave in turn, and the other one sends an event. Then they start at the same
     /// moment with each other as seeds, and the first one sends an event without waiting for its join.
     RestartTogether(Vec<usize>, usize),

@@ -13,6 +13,7 @@ use super::journal::Journal;
 use super::model::events::Events;
 use super::model::jobs::Jobs;
 use super::model::keys::Keys;
+use super::model::queries::Queries;
 use super::model::runs::{FAILING_START, Handler, Run};
 use crate::support::port::Port;
 use crate::support::{Agent, CommandOutput, Kind, eventually};
@@ -29,6 +30,7 @@ pub struct Cluster {
     pub events: Events,
     pub jobs: Jobs,
     pub keys: Keys,
+    pub queries: Queries,
     key_command: Option<KeyCommand>,
     /// The last field, so that it is printed below the logs of the agents.
     pub journal: Journal,
@@ -48,12 +50,14 @@ pub fn run(title: &str, setup: Setup, actions: &[Action]) {
         events: Events::default(),
         jobs: Jobs::default(),
         keys: Keys::default(),
+        queries: Queries::default(),
         key_command: None,
         journal: Journal::new(title),
     };
     cluster.journal.note(format_args!("{setup:?}"));
 
-    for _ in 0..HOSTS {
+    let hosts = if setup.starts_alone { 1 } else { HOSTS };
+    for _ in 0..hosts {
         cluster.add_host(0, JoinMode::Dials);
     }
     cluster.settle();
@@ -65,6 +69,7 @@ impl Cluster {
     fn perform(&mut self, action: &Action) {
         match *action {
             Action::Send(host)
+            | Action::Query(host)
             | Action::Keys(host, _)
             | Action::Flush(host)
             | Action::ForceLeave(host, _)
@@ -73,11 +78,14 @@ impl Cluster {
             Action::Send(host) => {
                 self.send(host);
             }
+            Action::Query(host) => self.query(host),
             Action::Keys(host, step) => self.begin_key_command(host, step),
             Action::AwaitKeys(limit) => self.await_key_command(limit),
+            Action::AdoptKey => self.adopt_key(),
             Action::ConfigureKey(host) => self.configure_key(host, self.keys.current),
             Action::Stop(ref hosts, signal) => self.stop(hosts, signal),
             Action::Start(host) => self.start(host),
+            Action::Shrink(signal) => self.shrink(signal),
             Action::RestartTogether(ref hosts, sender) => self.restart_together(hosts, sender),
             Action::SendAndLeave(ref hosts, pause) => self.send_and_leave(hosts, pause),
             Action::GoSilent(host, sender) => self.go_silent(host, sender),
@@ -112,6 +120,13 @@ impl Cluster {
         (0..self.hosts.len())
             .filter(|&host| self.hosts[host].cluster == cluster)
             .collect()
+    }
+
+    /// The hosts of the first cluster that are up.
+    pub fn running(&self) -> Vec<usize> {
+        let mut hosts = self.members(0);
+        hosts.retain(|&host| self.hosts[host].is_up);
+        hosts
     }
 
     /// Runs a command of the agent's program, and records it.
@@ -251,6 +266,7 @@ impl Cluster {
         self.events.add_host(cluster, is_serf);
         self.keys.add_host();
         self.keys.start(number, Instant::now());
+        self.queries.start(number);
     }
 
     fn seeds(&self, cluster: usize, join_mode: JoinMode) -> Vec<String> {
@@ -306,6 +322,7 @@ impl Cluster {
         Agent::restart_together(agents);
         for &number in numbers {
             self.keys.start(number, Instant::now());
+            self.queries.start(number);
             self.observe_keys(number);
         }
     }
@@ -326,7 +343,7 @@ impl Cluster {
         self.events.stop(number, false);
     }
 
-    fn force_leave(&mut self, by: usize, host: usize) {
+    pub fn force_leave(&mut self, by: usize, host: usize) {
         let name = self.hosts[host].agent.name().to_owned();
         self.cli(by, &["force-leave", &name]);
         self.keys.force_leave(host);

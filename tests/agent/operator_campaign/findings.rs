@@ -22,8 +22,10 @@ pub enum Violation {
     MissedJob,
     /// A handler with `once` has run an event twice, although all hosts agreed on its owner.
     RepeatedJob,
+    /// A host has received a query that had ended, and was no longer gossiped, before the host started.
+    EndedQuery,
 
-    /// A key that the host had removed is its primary key.
+    /// A host has a key that it had removed, or that the cluster had removed before the host joined.
     RetiredKey,
     /// A host whose snapshot was deleted has other keys than the configured one.
     KeysSurviveDeletion,
@@ -38,7 +40,7 @@ pub enum Violation {
     /// A host that `-offline` has listed does not get the new key.
     NoReturn,
 
-    /// All hosts run and share a key, but do not list exactly each other as alive, or never stop gossiping an event.
+    /// All hosts run and share a key, but do not list exactly each other as alive, or never stop gossiping.
     NoConvergence,
     /// All hosts are alive, but `keys rotate` does not leave them with only the new key.
     StuckRotation,

@@ -52,6 +52,7 @@ impl Cluster {
         for (host, _) in rings.iter().filter(|(_, ring)| ring[0] != newest) {
             if self.hosts[*host].ring()[0] != newest {
                 self.give_key(*host, newest, &rings);
+                self.observe_keys(*host);
             }
         }
     }

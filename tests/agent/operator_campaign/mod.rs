@@ -1,4 +1,4 @@
-//! Randomised operator actions on five real agents, checked against a model. This covers what the simulator lacks:
+//! Randomised operator actions on real agents, checked against a model. This covers what the simulator lacks:
 //! handlers, the stored keyring, recovery tokens and the CLI.
 //!
 //! A seed fixes the actions, but not their timing, so the model derives its expectations from what it observes. A
@@ -15,6 +15,7 @@ mod findings;
 mod host;
 mod journal;
 mod lockouts;
+mod lone_host;
 mod model;
 mod owners;
 mod scenarios;
@@ -40,12 +41,12 @@ fn the_invariants_hold_for_seed_0_with_the_plain_setup() {
 }
 
 #[test]
-fn the_invariants_hold_for_seed_1_with_the_plain_setup() {
+fn the_invariants_hold_for_seed_1_which_starts_with_one_host() {
     run_seed(1);
 }
 
 #[test]
-fn the_invariants_hold_for_seed_2_with_keyring_files() {
+fn the_invariants_hold_for_seed_2_which_has_keyring_files_and_shrinks_to_one_host() {
     run_seed(2);
 }
 

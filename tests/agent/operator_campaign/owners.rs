@@ -92,8 +92,7 @@ impl Cluster {
 
     /// Each running Fyrd host lists exactly the running hosts as alive, and trusts its list.
     fn check_owners(&mut self) -> Vec<Finding> {
-        let mut running = self.members(0);
-        running.retain(|&host| self.hosts[host].is_up);
+        let running = self.running();
         let mut wanted: Vec<&str> = running
             .iter()
             .map(|&host| self.hosts[host].agent.name())

@@ -24,6 +24,22 @@ fn backlog(host: usize) -> Vec<Action> {
     ]
 }
 
+/// Host 0 installs a key with a gossiped request, and later retires that key.
+fn two_key_changes_alone() -> Vec<Action> {
+    let mut actions = [KeyStep::Install, KeyStep::Use, KeyStep::Remove]
+        .map(keys)
+        .concat();
+    actions.extend([AdoptKey, Send(0), Keys(0, KeyStep::Rotate), AdoptKey]);
+    actions
+}
+
+fn starting_alone() -> Setup {
+    Setup {
+        starts_alone: true,
+        ..Setup::default()
+    }
+}
+
 fn with_keyring_files() -> Setup {
     Setup {
         has_keyring_files: true,
@@ -196,4 +212,26 @@ fn offline_hosts_return_even_if_they_are_the_majority() {
     actions.extend([2, 3, 4].map(|host| AwaitFailure(0, host)));
     actions.extend(keys(KeyStep::RotateOffline));
     run("offline majority", with_keyring_files(), &actions);
+}
+
+#[test]
+fn a_host_that_joins_a_lone_host_gets_no_removed_key() {
+    let mut actions = two_key_changes_alone();
+    actions.push(AddHost(JoinMode::Dials));
+    run("key changes of a lone host", starting_alone(), &actions);
+}
+
+#[test]
+fn hosts_that_return_to_a_lone_host_get_no_ended_query() {
+    run(
+        "query of a lone host",
+        Setup::default(),
+        &[Shrink(Signal::Int), Query(0)],
+    );
+}
+
+#[test]
+fn hosts_that_are_locked_out_together_return_with_all_events() {
+    let actions = [vec![Shrink(Signal::Int)], two_key_changes_alone()];
+    run("locked-out majority", Setup::default(), &actions.concat());
 }

@@ -32,6 +32,7 @@ struct Generator {
 }
 
 /// Half of the seeds have the default set-up and only Fyrd, a quarter have keyring files, and a quarter include Serf.
+/// Independently of that, a third start with one host, and a third shrink to one.
 pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
     let mut rng = StdRng::seed_from_u64(seed);
     let setup = Setup {
@@ -39,6 +40,7 @@ pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
         has_serf: seed % 4 == 3,
         has_independent_handlers: rng.random(),
         has_equal_names: rng.random(),
+        starts_alone: seed % 3 == 1,
     };
     let mut generator = Generator {
         rng,
@@ -64,6 +66,13 @@ pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
     if seed % 5 == 4 {
         let index = generator.rng.random_range(0..=rounds.len());
         rounds.insert(index, generator.silent_owner());
+    }
+    if setup.starts_alone {
+        rounds.insert(0, generator.growth());
+    }
+    // A third of these seeds have also started with one host.
+    if matches!(seed % 9, 2 | 4 | 6) {
+        rounds.push(generator.shrinkage());
     }
 
     (setup, rounds.join(&Action::Settle))
@@ -135,6 +144,47 @@ impl Generator {
         vec![Action::GoSilent(hosts[0], hosts[1])]
     }
 
+    /// Host 0 works alone, and then the others join between events and queries.
+    fn growth(&mut self) -> Task {
+        let mut task = self.work_alone();
+        for _ in 1..HOSTS {
+            task.extend(self.rng.random_bool(0.4).then_some(Action::Settle));
+            task.extend([
+                Action::AddHost(JoinMode::Dials),
+                Action::Send(0),
+                Action::Query(0),
+            ]);
+        }
+        task
+    }
+
+    /// The last round: host 0 works alone, and a new host joins it. Then the others return, and are locked out.
+    fn shrinkage(&mut self) -> Task {
+        // With `wan`, a host needs minutes to declare all others failed.
+        let signal = if self.setup.has_keyring_files && self.rng.random() {
+            Signal::Kill
+        } else {
+            Signal::Int
+        };
+        let mut task = vec![Action::Shrink(signal)];
+        task.extend(self.work_alone());
+        task.push(Action::AddHost(self.join_mode()));
+        task
+    }
+
+    /// Host 0 sends events and queries, and changes its key. From the second change on, it removes a key that an earlier
+    /// request has installed.
+    fn work_alone(&mut self) -> Task {
+        let events = vec![Action::Send(0); self.rng.random_range(1..4)];
+        let queries = vec![Action::Query(0); self.rng.random_range(1..3)];
+        let mut rotations = Vec::new();
+        for _ in 0..self.rng.random_range(1..4) {
+            rotations.extend(self.key_commands(0));
+            rotations.push(Action::AdoptKey);
+        }
+        self.interleave(vec![events, queries, rotations])
+    }
+
     /// Merges the tasks so that all end at about the same time, and adds short pauses.
     fn interleave(&mut self, mut tasks: Vec<Task>) -> Task {
         let turns = tasks
@@ -176,14 +226,18 @@ impl Generator {
             let hosts = self.members.iter().filter(|&&host| self.is_fyrd(host));
             task.extend(hosts.map(|&host| Action::ConfigureKey(host)));
         }
+        task.extend(self.key_commands(leader));
+        task.push(Action::AwaitKeys(self.random_duration(5_000)));
+        task
+    }
+
+    fn key_commands(&mut self, leader: usize) -> Task {
         let steps = if self.rng.random() {
             &[KeyStep::Rotate][..]
         } else {
             &[KeyStep::Install, KeyStep::Use, KeyStep::Remove]
         };
-        task.extend(steps.iter().map(|&step| Action::Keys(leader, step)));
-        task.push(Action::AwaitKeys(self.random_duration(5_000)));
-        task
+        steps.iter().map(|&step| Action::Keys(leader, step)).collect()
     }
 
     /// A host is taken out of service before a rotation, or after its first step.
@@ -238,11 +292,7 @@ impl Generator {
 
     /// At most one host per round loses its state, so that it always joins a peer that has kept it.
     fn snapshot_loss(&mut self) -> Task {
-        let join_mode = if self.rng.random() {
-            JoinMode::Dials
-        } else {
-            JoinMode::IsDialled
-        };
+        let join_mode = self.join_mode();
 
         if let Some(host) = self.backup.take_if(|host| self.idle.contains(host)) {
             self.idle.retain(|&idle| idle != host);
@@ -322,6 +372,14 @@ impl Generator {
         !self.setup.has_serf || host != SERF_HOST
     }
 
+    fn join_mode(&mut self) -> JoinMode {
+        if self.rng.random() {
+            JoinMode::Dials
+        } else {
+            JoinMode::IsDialled
+        }
+    }
+
     fn handler_change(&mut self) -> HandlerChange {
         if self.rng.random_bool(0.6) {
             HandlerChange::Timeout
@@ -339,7 +397,8 @@ impl Generator {
 fn the_nightly_seeds_cover_every_disruptive_action() {
     let actions = format!("{:?}", (0..150).map(generate).collect::<Vec<_>>());
     let kinds = "Install RotateOffline ConfigureKey Int Term Kill FailToStart ForceLeave Timeout Command \
-                 DeleteSnapshot RestoreSnapshot AddHost IsDialled Move RestartTogether SendAndLeave GoSilent";
+                 DeleteSnapshot RestoreSnapshot AddHost IsDialled Move RestartTogether SendAndLeave GoSilent \
+                 Query AdoptKey Shrink(Int) Shrink(Kill)";
     for kind in kinds.split(' ') {
         let count = actions.matches(kind).count();
         assert!(count >= 5, "{kind} occurs {count} times");

@@ -26,7 +26,12 @@ impl Cluster {
         self.readmit();
         self.require(Cluster::check_members);
         self.finish_rotation();
+        // No host that is added in a later round may receive this query.
+        self.query(0);
         self.settle_events();
+        self.require(Cluster::check_gossip_has_ended);
+        self.queries.end_gossip();
+        self.check_expired_requests();
         if self.setup.has_keyring_files {
             self.require(Cluster::check_host_keys);
         }
@@ -56,7 +61,9 @@ impl Cluster {
         }
     }
 
-    pub fn rings(&self) -> Vec<(usize, Ring)> {
+    /// Checks the keys first, because a cure or a rotation would hide a removed key that has come back.
+    pub fn rings(&mut self) -> Vec<(usize, Ring)> {
+        self.check_expired_requests();
         self.members(0)
             .into_iter()
             .map(|host| (host, self.hosts[host].ring()))
@@ -142,22 +149,27 @@ impl Cluster {
             cluster.events.check(&observations)
         });
         self.events.settle(&observations);
-        self.require(Cluster::check_gossip_has_ended);
     }
 
-    /// An event that is still gossiped would be new to the next host that joins.
+    /// An event or query that is still gossiped would be new to the next host that joins. A lone host gets no time
+    /// to drain its queues, because it must not pass on either.
     fn check_gossip_has_ended(&mut self) -> Vec<Finding> {
-        let busy = self
-            .hosts
-            .iter()
-            .position(|host| host.agent.info()["serf"]["event_queue"] != "0");
-        Vec::from_iter(busy.map(|host| {
-            Finding::pending(
+        if self.is_alone(0) {
+            return Vec::new();
+        }
+
+        let check = |(number, host): (usize, &Host)| {
+            let info = host.agent.info();
+            let queue = ["event_queue", "query_queue"]
+                .into_iter()
+                .find(|&queue| info["serf"][queue] != "0")?;
+            Some(Finding::pending(
                 Violation::NoConvergence,
-                host,
-                "it still gossips an event".to_owned(),
-            )
-        }))
+                number,
+                format!("its {queue} is not empty"),
+            ))
+        };
+        Vec::from_iter(self.hosts.iter().enumerate().find_map(check))
     }
 
     fn observations(&self) -> Vec<Observations> {

@@ -16,7 +16,7 @@ pub type Ring = Vec<usize>;
 
 #[derive(Default)]
 pub struct Keys {
-    /// The only key of the first cluster when it last settled.
+    /// The only key of the first cluster when it last settled, or when its lone host finished a rotation.
     pub current: usize,
     hosts: Vec<Host>,
     /// The key commands since then.
@@ -25,7 +25,7 @@ pub struct Keys {
 
 #[derive(Default)]
 struct Host {
-    /// The oldest key that the host had when it was last observed.
+    /// The oldest key that the host had when it was added or last observed.
     oldest: usize,
     /// It runs Serf, is new, or has lost its snapshot, so no command has to know of it.
     is_exempt: bool,
@@ -55,6 +55,7 @@ struct Command {
 impl Keys {
     pub fn add_host(&mut self) {
         self.hosts.push(Host {
+            oldest: self.current,
             is_exempt: true,
             ..Host::default()
         });
@@ -152,6 +153,12 @@ impl Keys {
         }
     }
 
+    /// A lone host has finished the rotation. Hosts that are down still have their old keys.
+    pub fn advance(&mut self) {
+        self.current += 1;
+        self.commands.clear();
+    }
+
     /// All hosts have only this key. `serf` is the host that runs Serf.
     pub fn settle(&mut self, key: usize, serf: Option<usize>) {
         self.current = key;
@@ -176,9 +183,10 @@ impl Keys {
             return Some(Finding::new(Violation::KeysSurviveDeletion, host, detail));
         }
 
-        let is_retired = ring[0] < state.oldest;
-        state.oldest = *ring.iter().min().expect("a key");
-        let detail = format!("the removed key {} is its primary key", ring[0]);
+        let oldest = *ring.iter().min().expect("a key");
+        let is_retired = oldest < state.oldest;
+        state.oldest = oldest;
+        let detail = format!("its keys {ring:?} include the removed key {oldest}");
         is_retired.then(|| Finding::new(Violation::RetiredKey, host, detail))
     }
 
@@ -248,6 +256,16 @@ mod tests {
 
     fn violation(finding: Option<Finding>) -> Option<Violation> {
         finding.map(|finding| finding.violation)
+    }
+
+    #[test]
+    fn a_new_host_may_get_the_next_key_but_no_removed_one() {
+        for (ring, expected) in [(vec![2, 3], None), (vec![2, 1], Some(Violation::RetiredKey))] {
+            let mut model = settled();
+            model.advance();
+            model.add_host();
+            assert_eq!(violation(model.observe(2, &ring)), expected);
+        }
     }
 
     #[test]

@@ -4,4 +4,5 @@
 pub mod events;
 pub mod jobs;
 pub mod keys;
+pub mod queries;
 pub mod runs;
