@@ -137,10 +137,21 @@ fn a_key_file_in_place_of_the_agents_key_points_to_encrypt_file() {
         let args = format!("agent {FREE_PORTS} -encrypt={name}");
         let shown = run_after(&format!("echo {KEY_32} >{name}"), &args);
         assert!(shown.contains("Pass that file with -encrypt-file"), "{shown}");
-        for unwanted in ["keygen", name, KEY_32] {
+        for unwanted in ["keygen", "~", name, KEY_32] {
             assert!(!shown.contains(unwanted), "{shown}");
         }
         assert!(run(&args).contains("keygen"));
+    }
+}
+
+#[test]
+fn a_path_with_a_tilde_in_place_of_the_agents_key_points_to_encrypt_file() {
+    let shown = run(&format!("agent {FREE_PORTS} -encrypt=~/fyrd.key"));
+    for wanted in ["Pass that file with -encrypt-file", "pass the full path"] {
+        assert!(shown.contains(wanted), "{shown}");
+    }
+    for unwanted in ["keygen", "fyrd.key"] {
+        assert!(!shown.contains(unwanted), "{shown}");
     }
 }
 

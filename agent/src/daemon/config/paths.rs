@@ -78,7 +78,7 @@ pub fn tilde_warning(name: &str, paths: impl IntoIterator<Item = impl AsRef<Path
 }
 
 /// True if the path begins with `~` or `~USER`, and no file has that literal name. Shells expand neither after `=`.
-fn has_unexpanded_tilde(path: &Path) -> bool {
+pub fn has_unexpanded_tilde(path: &Path) -> bool {
     let first = path.iter().next().unwrap_or_default();
     first.as_encoded_bytes().starts_with(b"~") && !Path::new(first).exists()
 }

@@ -389,12 +389,9 @@ fn encryption_key(options: &Options) -> Result<Option<Result<Key, Problem>>, Pro
         (false, _) => return Err("Encryption key not allowed while using an encryption key file".into()),
     };
 
-    let explain = |error: KeyError| {
-        if key_names_a_file(options) {
-            Problem::from(error).with_advice(KEY_FILE_ADVICE)
-        } else {
-            Problem::from(error)
-        }
+    let explain = |error: KeyError| match key_file_advice(options) {
+        Some(advice) => Problem::from(error).with_advice(advice),
+        None => Problem::from(error),
     };
     match key {
         Err(e @ (KeyError::IllegalBase64 { .. } | KeyError::UnknownPrefix)) => {
@@ -404,8 +401,13 @@ fn encryption_key(options: &Options) -> Result<Option<Result<Key, Problem>>, Pro
     }
 }
 
-fn key_names_a_file(options: &Options) -> bool {
-    Path::new(options.encrypt_key.expose()).is_file()
+/// Says how to pass a key file, if the value of `-encrypt` is a path.
+fn key_file_advice(options: &Options) -> Option<String> {
+    let path = Path::new(options.encrypt_key.expose());
+    if paths::has_unexpanded_tilde(path) {
+        return Some(format!("{KEY_FILE_ADVICE} {}.", paths::TILDE_ADVICE));
+    }
+    path.is_file().then(|| KEY_FILE_ADVICE.to_owned())
 }
 
 const KEY_FILE_ADVICE: &str = "-encrypt (encrypt_key) takes the key itself, but its value names a file. Pass that file with \

@@ -20,6 +20,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::flags::Flags;
 use crate::cli::{Failure, Terminal};
+use crate::daemon::config::paths::TILDE_ADVICE;
 use crate::daemon::config::secret_files::world_readable_warning;
 use crate::go;
 #[cfg(unix)]
@@ -161,9 +162,7 @@ impl KeyFileError {
     fn io_advice(&self, path: &str) -> Option<&'static str> {
         match self {
             KeyFileError::Io(error) => match error.kind() {
-                ErrorKind::NotFound if path.starts_with('~') => {
-                    Some("The shell has not expanded '~', so pass the full path")
-                }
+                ErrorKind::NotFound if path.starts_with('~') => Some(TILDE_ADVICE),
                 ErrorKind::NotFound => Some("Create its directory first"),
                 ErrorKind::PermissionDenied => {
                     Some("Run the command as a user who can write to its directory")
