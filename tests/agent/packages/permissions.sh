@@ -57,10 +57,14 @@ permission_denied_names_a_cure_that_works() {
     install -d -g root -m 750 /etc/fyrd/closed
     validate -config-dir=/etc/fyrd/closed | grep 'no access to a directory'
     validate -config-file=/etc/fyrd/closed/a.json | grep 'no access to a directory'
-    [[ $(validate -config-file=/etc/fyrd/missing) != *'If the agent runs'* ]]
+    validate -handler-dir=/etc/fyrd/closed | grep 'no access to a directory'
+    for flag in -config-file=missing -handler-dir=missing -template=missing:output; do
+        [[ $(validate $flag) != *'If the agent runs'* ]]
+    done
 
     template output fyrd fyrd 644
     install -g root -m 640 /dev/null /etc/fyrd/t.j2
+    validate -template=/etc/fyrd/t.j2:output | grep 'chgrp fyrd /etc/fyrd/t.j2'
     restart
     eventually "journalctl -u fyrd | grep 'chgrp fyrd /etc/fyrd/t.j2'"
 

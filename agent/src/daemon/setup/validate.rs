@@ -28,7 +28,9 @@ use crate::scripts::program;
 use crate::scripts::shell::Shell;
 use crate::suggest::suggest;
 use crate::templates;
+use crate::unreadable;
 use fyrd_runtime::address::{self, DEFAULT_PORT};
+use fyrd_runtime::problem::Problem;
 
 /// The timeout for the lookup of a seed, and for a request to the running agent.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -176,7 +178,10 @@ impl Findings {
     }
 
     fn check_handler_files(&mut self, path: &str) -> Option<Vec<HandlerSpec>> {
-        let unread = |error| format!("handler_dir: {path}: {}", go::os_error(&error));
+        let unread = |error| {
+            let message = format!("handler_dir: {path}: {}", go::os_error(&error));
+            Problem::from(message).with_causes(unreadable::advice(path, &error))
+        };
         let read = self.ok_or_record(
             BreaksFeature,
             HandlerDirectory::read(Path::new(path)).map_err(unread),
@@ -228,10 +233,12 @@ impl Findings {
         for spec in templates {
             let source = spec.src.display().to_string();
             let name = spec.name();
-            let text = fyrd_keys::text::read(&spec.src)
-                .map_err(|e| format!("template {name}: {}", go::open_error(&source, &e)));
+            let text = fyrd_keys::text::read(&spec.src).map_err(|e| {
+                let message = format!("template {name}: {}", go::open_error(&source, &e));
+                Problem::from(message).with_causes(unreadable::advice(&spec.src, &e))
+            });
             let checked = text.and_then(|text| {
-                templates::check(&source, &text).map_err(|e| format!("template {name}: {e}"))
+                templates::check(&source, &text).map_err(|e| format!("template {name}: {e}").into())
             });
             self.ok_or_record(BreaksFeature, checked);
             self.ok_or_record(BreaksFeature, check_writable(&format!("template {name}"), &name));
