@@ -37,16 +37,19 @@ fn the_readme_works_as_printed_twice_in_a_row() {
         let url = quoted("http://127.0.0.1:7380/");
         hosts.succeed(0, &format!("curl -fH 'Accept: text/html' {url} | grep '<html'"));
 
+        let mut follows_sleep = false;
         for command in demonstration {
             if command.typed.starts_with("fyrd agent") {
                 // Only the event that the agent misses may create this file.
                 second.run("test ! -e deploy.log").unwrap();
             }
-            if POLLED.iter().any(|start| command.typed.starts_with(start)) {
+            if follows_sleep {
+                // A busy machine may need longer than the README waits. No other command gets a second try.
                 eventually(&command.typed, TIMEOUT, || second.check(command));
             } else if let Err(difference) = second.check(command) {
                 panic!("{difference}");
             }
+            follows_sleep = command.typed.contains("& sleep ");
         }
 
         second
@@ -202,9 +205,6 @@ esac
 CARGO
 chmod 755 /usr/local/bin/cargo
 "#;
-
-/// These commands follow the start of an agent in the background, and the test types faster than a reader.
-const POLLED: [&str; 2] = ["fyrd join ", "cat "];
 
 const PROMPT: &str = "last exit code: ";
 const CTRL_C: &str = "\x03";
