@@ -275,6 +275,21 @@ fn a_skipped_test_fails_the_run_only_in_ci() {
 }
 
 #[test]
+fn the_advice_for_skipped_tests_keeps_the_users_rust_toolchain() {
+    let sandbox = Sandbox::new("");
+    sandbox.test(Some(", root"), "true");
+    sandbox.write("python3", "#!/bin/sh\nexit 1\n");
+
+    let (said, _) = sandbox.run("agent a::");
+    for advice in [
+        ": tests/run --yes install",
+        r#": sudo env "PATH=$PATH" "HOME=$HOME" tests/run"#,
+    ] {
+        assert!(said.contains(advice), "{said}");
+    }
+}
+
+#[test]
 fn ci_passes_without_the_tools_of_other_kinds() {
     let mut sandbox = Sandbox::new("");
     sandbox.is_ci = true;
