@@ -290,6 +290,23 @@ fn the_advice_for_skipped_tests_keeps_the_users_rust_toolchain() {
 }
 
 #[test]
+fn lint_rejects_rustdoc_warnings_and_the_rest_does_not_repeat_it() {
+    let sandbox = Sandbox::new("");
+    sandbox.write(
+        "cargo",
+        "#!/bin/sh\n[ \"$1 $RUSTDOCFLAGS\" != 'doc -Dwarnings' ]\n",
+    );
+    for program in ["git", "mypy", "ruff", "rustc", "rustup", "shellcheck"] {
+        sandbox.write(program, "#!/bin/sh\n");
+    }
+
+    let (said, _) = sandbox.run("lint");
+    assert!(said.contains("=== FAILED\nlint rustdoc\n"), "{said}");
+    let (said, _) = sandbox.run("--rest");
+    assert!(said.contains("=== Testing: slow agent windows\n"), "{said}");
+}
+
+#[test]
 fn ci_passes_without_the_tools_of_other_kinds() {
     let mut sandbox = Sandbox::new("");
     sandbox.is_ci = true;
