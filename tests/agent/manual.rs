@@ -39,6 +39,7 @@
 mod http_token;
 mod migrated;
 mod readme;
+mod scripts;
 
 use std::fs;
 use std::io::Write;

@@ -5,18 +5,17 @@
 mod backup;
 mod boot;
 mod powershell;
-mod wine;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::network::{Network, RoutedNetwork};
 use crate::support::port::Port;
+use crate::support::wine::{self, Wine};
 use crate::support::{
     self, Agent, AgentBuilder, CommandOutput, KEY_16, KEY_32, Kind, TIMEOUT, eventually, wait_all_alive,
     wait_for_statuses,
 };
-use wine::Wine;
 
 /// Checks an exit code. If a program takes longer than a second to end, as an agent does on a busy machine,
 /// wine kills it without a code.

@@ -7,18 +7,26 @@
 #![allow(dead_code, unused_imports)]
 
 pub mod agent;
+#[cfg(unix)]
+pub mod backup;
 pub mod device;
 pub mod disk;
+pub mod embedded;
 #[cfg(target_os = "linux")]
 pub mod hosts;
 #[cfg(unix)]
 pub mod http;
+pub mod keys;
 pub mod network;
+pub mod once_jobs;
 pub mod port;
 pub mod process;
+pub mod prometheus;
 pub mod rough;
 pub mod theft;
 pub mod tier;
+#[cfg(unix)]
+pub mod wine;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};

@@ -2,7 +2,7 @@
 
 use fyrd_keys::{HostKey, KnownHosts};
 
-use super::{Agent, AgentBuilder, CommandOutput, KEY_32, Kind, wait_for_statuses};
+use super::{Agent, AgentBuilder, CommandOutput, KEY_32, Kind, wait_all_alive, wait_for_statuses};
 
 /// A first-seen date old enough that no host is suspected of having been added by the thief.
 const KNOWN_SINCE: &str = "2026-03-01";
@@ -32,6 +32,17 @@ pub fn with_known_hosts(names: &[&str]) -> Vec<AgentBuilder> {
             .with_file("ring.known-hosts", &read("list"))
     };
     names.iter().map(builder).collect()
+}
+
+/// Starts four agents. The last one is the stolen host.
+pub fn cluster() -> [Agent; 4] {
+    let mut agents: Vec<Agent> = Vec::new();
+    for builder in with_known_hosts(&["lead", "n2", "n3", "lost"]) {
+        let builder = agents.iter().take(1).fold(builder, AgentBuilder::join);
+        agents.push(builder.start());
+    }
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
+    agents.try_into().expect("four agents")
 }
 
 /// Runs `keys rotate` with these arguments, and confirms the prompt.

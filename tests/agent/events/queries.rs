@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fyrd::{NoAnswer, Question};
 
-use crate::library::embedded::{block_on, builder_on};
+use crate::support::embedded::{block_on, builder_on};
 use crate::support::port::Port;
 use crate::support::{
     Agent, AgentBuilder, CommandOutput, Kind, TIMEOUT, eventually, until, wait_all_alive, wait_for_statuses,

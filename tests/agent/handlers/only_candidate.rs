@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::leaving::send_uncoalesced;
 use crate::support::network::RoutedNetwork;
+use crate::support::once_jobs::send_uncoalesced;
 use crate::support::{Agent, AgentBuilder, Kind, run_in_parallel, until, wait_all_alive};
 
 /// An agent whose role is its name without the number. Only those with `db` can own the job.

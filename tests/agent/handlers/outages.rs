@@ -1,7 +1,7 @@
 //! A `once` job survives a network outage of its owner (docs/handlers.md#when-the-owner-fails).
 
-use super::leaving::{builder, is_owner, jobs, send_uncoalesced};
 use crate::support::network::RoutedNetwork;
+use crate::support::once_jobs::{builder, is_owner, jobs, send_uncoalesced};
 use crate::support::{Agent, until, wait_all_alive};
 
 /// Three agents with this profile. The first one owns the job, has lost its link, and knows that it is isolated.

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use super::interrupted_rotations::fingerprint;
+use crate::support::keys::fingerprint;
 use crate::support::{
     Agent, AgentBuilder, KEY_16, KEY_24, KEY_32, Kind, run_in_parallel, until, wait_all_alive,
     wait_for_statuses,

@@ -1,40 +1,13 @@
 //! Host keys through the life of a fleet: reinstalls, renames, clones, renewals and upgrades.
 
-use std::collections::BTreeMap;
-
 use serde_json::Value;
 
-use super::recovery_tokens::install_token;
-use super::theft::cluster;
-use crate::support::theft::{assert_excluded, keys, rotate, with_keyring, with_known_hosts};
+use crate::support::keys::{host_entries, install_token, own_fingerprint, wait_for_host_entry};
+use crate::support::theft::{assert_excluded, cluster, keys, rotate, with_keyring, with_known_hosts};
 use crate::support::{Agent, AgentBuilder, KEY_32, Kind, http, until, wait_all_alive};
-
-/// The lines of `keys hosts` by the name of the host.
-fn host_entries(agent: &Agent) -> BTreeMap<String, String> {
-    let listed = agent.cli(&["keys", "hosts"]).success();
-    let line = |line: &str| {
-        line.split_once(' ')
-            .map(|(name, rest)| (name.to_owned(), rest.to_owned()))
-    };
-    listed.lines().filter_map(line).collect()
-}
 
 fn hosts_json(agent: &Agent) -> Value {
     serde_json::from_str(&agent.cli(&["keys", "hosts", "-format=json"]).success()).expect("JSON")
-}
-
-/// The fingerprint of the agent's own host.
-pub fn own_fingerprint(agent: &Agent) -> String {
-    let line = host_entries(agent).remove(agent.name()).expect("its own line");
-    line.split_whitespace().next().expect("a fingerprint").to_owned()
-}
-
-pub fn wait_for_host_entry(agent: &Agent, host: &str, part: &str) {
-    until(&format!("{} says of {host}: {part}", agent.name()), || {
-        host_entries(agent)
-            .get(host)
-            .is_some_and(|line| line.contains(part))
-    });
 }
 
 fn wait_until_ready(agent: &Agent) {

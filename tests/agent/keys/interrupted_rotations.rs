@@ -4,26 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use fyrd_agent::rpc::client::Client;
 use fyrd_agent::rpc::types::{RotateAction, RotateEvent, RotateRequest};
-use fyrd_keys::Key;
 
-use super::theft::cluster;
 use crate::support::disk::Disk;
-use crate::support::theft::{keys, rotate, with_keyring};
-use crate::support::{Agent, AgentBuilder, CommandOutput, KEY_32, Kind, until, wait_all_alive};
-
-pub const OTHER_KEY: &str = "EBESExQVFhcYGRobHB0eHw==";
-
-pub fn fingerprint(key: &str) -> String {
-    Key::parse(key).expect("a key").fingerprint().to_string()
-}
-
-/// Runs a `keys -here` command with [`OTHER_KEY`] on standard input.
-pub fn keys_here(agent: &Agent, args: &[&str]) -> CommandOutput {
-    let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
-    let input = format!("echo '{OTHER_KEY}' | exec \"$@\"");
-    let shell = ["sh", "-c", &input, "sh"].map(str::to_owned);
-    Kind::Fyrd.run_with(&[&["keys", &address, "-here"], args].concat(), &shell, &[])
-}
+use crate::support::keys::{OTHER_KEY, fingerprint, keys_here};
+use crate::support::theft::{cluster, keys, rotate, with_keyring};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until, wait_all_alive};
 
 fn with_clients<const N: usize>(agent: &Agent, test: impl AsyncFnOnce([Client; N])) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -1,7 +1,7 @@
 //! `keys use` on a host that has seen a member with only the new key. The lockout check is skipped only if the host is
 //! in a minority.
 
-use super::interrupted_rotations::fingerprint;
+use crate::support::keys::fingerprint;
 use crate::support::{
     Agent, AgentBuilder, KEY_16 as NEW, KEY_32 as OLD, Kind, http, run_in_parallel, until, wait_all_alive,
 };

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use super::interrupted_rotations::{OTHER_KEY, fingerprint, keys_here};
-use super::recovery_tokens::install_token;
+use crate::support::keys::{OTHER_KEY, fingerprint, install_token, keys_here};
 use crate::support::theft::{keys, rotate, with_known_hosts};
 use crate::support::{Agent, AgentBuilder, KEY_32, eventually, until, wait_all_alive, wait_for_statuses};
 

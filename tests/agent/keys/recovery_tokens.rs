@@ -1,32 +1,8 @@
 //! A host that is offline during a rotation returns with a recovery token.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
-
-use super::theft::cluster;
-use crate::support::theft::{keys, rotate, with_keyring};
-use crate::support::{Agent, CommandOutput, KEY_32, Kind, until};
-
-/// Pastes a token into `keys install -here`.
-pub fn install_token(agent: &Agent, token: &str) -> CommandOutput {
-    let port = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
-    let mut child = Command::new(Kind::Fyrd.program())
-        .args(["keys", "install", "-here", &port])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("the command");
-    let mut input = child.stdin.take().expect("its input");
-    input.write_all(token.as_bytes()).expect("a reader");
-    drop(input);
-    let output = child.wait_with_output().expect("its end");
-    CommandOutput {
-        code: output.status.code(),
-        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-    }
-}
+use crate::support::keys::install_token;
+use crate::support::theft::{cluster, keys, rotate, with_keyring};
+use crate::support::{Agent, KEY_32, until};
 
 #[track_caller]
 fn assert_token_refused(agent: &Agent, token: &str, why: &str) {

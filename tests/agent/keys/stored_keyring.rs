@@ -7,9 +7,9 @@ use std::process::Command;
 
 use fyrd::Key;
 
-use super::interrupted_rotations::{OTHER_KEY as BY_HAND, fingerprint, keys_here};
-use crate::library::embedded::{block_on, builder_on};
 use crate::support::disk::Disk;
+use crate::support::embedded::{block_on, builder_on};
+use crate::support::keys::{OTHER_KEY as BY_HAND, fingerprint, keys_here};
 use crate::support::port::Port;
 use crate::support::tier::Tier;
 use crate::support::{

@@ -10,22 +10,11 @@ use fyrd_core::serf::host_keys::ticket;
 use fyrd_keys::packet::stream_block_len;
 use fyrd_keys::{HostKey, Key, Keyring, KnownHosts, STREAM_HEADER_LEN};
 
-use crate::library::embedded::{block_on, builder_on};
+use crate::support::embedded::{block_on, builder_on};
 use crate::support::port::Port;
 use crate::support::rough::LossyProxy;
-use crate::support::theft::{assert_excluded, keys, rotate, with_known_hosts};
+use crate::support::theft::{assert_excluded, cluster, keys, rotate, with_known_hosts};
 use crate::support::{Agent, AgentBuilder, KEY_32, TIMEOUT, run_in_parallel, until, wait_all_alive};
-
-/// Starts four agents. The last one is the stolen host.
-pub fn cluster() -> [Agent; 4] {
-    let mut agents: Vec<Agent> = Vec::new();
-    for builder in with_known_hosts(&["lead", "n2", "n3", "lost"]) {
-        let builder = agents.iter().take(1).fold(builder, AgentBuilder::join);
-        agents.push(builder.start());
-    }
-    wait_all_alive(&agents.iter().collect::<Vec<_>>());
-    agents.try_into().expect("four agents")
-}
 
 #[test]
 fn a_stolen_host_does_not_get_the_key_of_a_rotation() {

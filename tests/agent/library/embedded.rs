@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake};
-use std::thread::{self, Thread};
+use std::task::Context;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use fyrd::{
@@ -13,39 +12,9 @@ use fyrd::{
     Question, Quorum,
 };
 
+use crate::support::embedded::{Unpark, block_on, builder_on};
 use crate::support::port::Port;
 use crate::support::{KEY_16, KEY_32, TIMEOUT, eventually, until};
-
-/// Wakes a thread that waits for a future.
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-/// Blocks on a future without a runtime. The `Send` bound checks that the library's futures suit multi-threaded
-/// runtimes.
-pub fn block_on<F: Future + Send>(future: F) -> F::Output {
-    let mut future = pin!(future);
-    let waker = Arc::new(Unpark(thread::current())).into();
-    let started_at = Instant::now();
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(value) => return value,
-            Poll::Pending => thread::park_timeout(TIMEOUT),
-        }
-        assert!(
-            started_at.elapsed() < TIMEOUT,
-            "the future is not ready within {TIMEOUT:?}"
-        );
-    }
-}
-
-pub fn builder_on(port: &Port, name: &str) -> Builder {
-    Agent::builder(name).bind(format!("127.0.0.1:{}", port.number()))
-}
 
 /// Skips events until `accept` returns `Some`.
 fn next_matching<T>(events: &mut Events, mut accept: impl FnMut(Event) -> Option<T>) -> T {

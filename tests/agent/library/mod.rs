@@ -3,4 +3,4 @@
 mod cache_example;
 mod core_example;
 mod driver;
-pub mod embedded;
+mod embedded;

@@ -1,7 +1,7 @@
 //! The recipes that create the HTTP token also work on hosts that differ from a fresh installation.
 
 use super::HOST_NAMES;
-use super::migrated::{recipe, run_script};
+use super::scripts::{recipe, run_script};
 use crate::support::hosts::Hosts;
 
 #[test]

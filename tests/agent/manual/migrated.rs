@@ -1,7 +1,8 @@
 //! The manual's procedures work on a host that was migrated from Serf. `alpha` and `gamma` start with Serf, and `beta`
 //! is new.
 
-use super::{Output, Step, next_code_block, read, run_step, section, start};
+use super::scripts::{recipe, retry_script, run_script};
+use super::{read, start};
 use crate::support::KEY_32;
 use crate::support::hosts::Hosts;
 
@@ -304,32 +305,4 @@ fn assert_runs_serf(hosts: &Hosts) {
         ALPHA,
         "serf info | grep 'version = go'; systemctl show fyrd | grep -x ActiveState=inactive",
     );
-}
-
-/// The block of a section of the manual that contains this text.
-pub(super) fn recipe(page: &str, heading: &str, text: &str) -> String {
-    let page = read(page);
-    let section = section(&page, heading);
-    let mut blocks = section
-        .match_indices("```sh")
-        .map(|(start, _)| next_code_block(&section[start..]));
-    blocks.find(|block| block.contains(text)).expect(text)
-}
-
-pub(super) fn run_script(hosts: &Hosts, on: &[usize], script: &str) {
-    run_step(hosts, &step(on, script, false), Output::Pipe);
-}
-
-fn retry_script(hosts: &Hosts, host: usize, script: &str) {
-    run_step(hosts, &step(&[host], script, true), Output::Pipe);
-}
-
-fn step(hosts: &[usize], script: &str, again: bool) -> Step {
-    Step::Run {
-        hosts: hosts.to_vec(),
-        script: script.to_owned(),
-        again,
-        fails: false,
-        shown: None,
-    }
 }

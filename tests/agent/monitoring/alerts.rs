@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use regex::Regex;
 
-use super::prometheus::Prometheus;
 use crate::support::disk::Disk;
 use crate::support::network::SwitchedNetwork;
+use crate::support::prometheus::Prometheus;
 use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, eventually, wait_all_alive};
 
 /// Allows for two rule evaluations, failure detection, and a busy machine.

@@ -5,7 +5,7 @@ use super::cluster::{Cluster, KEY_TIMEOUT};
 use super::findings::{Finding, Violation};
 use super::host::key;
 use super::model::keys::Ring;
-use crate::keys::recovery_tokens::install_token;
+use crate::support::keys::install_token;
 
 impl Cluster {
     /// Checks that each lockout is permitted, and then gives the hosts the newest key.

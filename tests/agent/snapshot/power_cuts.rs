@@ -4,9 +4,10 @@
 
 use std::fs;
 
-use crate::keys::host_keys::{own_fingerprint, wait_for_host_entry};
-use crate::keys::interrupted_rotations::{OTHER_KEY as BY_HAND, fingerprint, keys_here};
 use crate::support::device::Device;
+use crate::support::keys::{
+    OTHER_KEY as BY_HAND, fingerprint, keys_here, own_fingerprint, wait_for_host_entry,
+};
 use crate::support::theft::with_keyring;
 use crate::support::{Agent, AgentBuilder, KEY_16, KEY_24, KEY_32, Kind, until};
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::backup::Backup;
-use super::wine::Wine;
 use super::{Service, lines, windows_path};
+use crate::support::backup::Backup;
 use crate::support::network::{Network, RoutedNetwork};
+use crate::support::wine::Wine;
 use crate::support::{
     Agent, AgentBuilder, KEY_16, KEY_32, Kind, TIMEOUT, eventually, until, wait_for_statuses,
 };

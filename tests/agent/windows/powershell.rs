@@ -1,6 +1,6 @@
 //! The quick start, with the arguments that the Windows binary gets from PowerShell if nothing is quoted.
 
-use super::wine::Wine;
+use crate::support::wine::Wine;
 use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, until, wait_all_alive};
 
 #[test]

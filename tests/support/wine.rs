@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::support::tier::{Tier, tool};
-use crate::support::{Agent, AgentBuilder, CommandOutput, Kind};
+use super::tier::{Tier, tool};
+use super::{Agent, AgentBuilder, CommandOutput, Kind};
 
 /// Debian's `wine` wrapper complains about missing 32-bit support at each start; this binary does not.
 const WINE: &str = "/usr/lib/wine/wine64";
@@ -63,7 +63,7 @@ impl Wine {
         Kind::Windows.run_with(args, &self.launcher(), &[])
     }
 
-    /// The command that runs the program NAME.c of this directory. The first call compiles it.
+    /// The command that runs the program NAME.c in tests/agent/windows. The first call compiles it.
     pub fn test_program(&self, name: &str) -> Command {
         let program = self.prefix.path().join(format!("{name}.exe"));
         if !program.exists() {
