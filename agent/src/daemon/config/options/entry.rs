@@ -10,7 +10,7 @@ use DefaultValue::{ByteCount, Literal, Profile};
 use fyrd_core::serf::Tags;
 use fyrd_runtime::problem::Problem;
 
-/// The description of one configuration option, as a row of [`TABLE`].
+/// The description of one configuration option, as a row of [`TABLE`](super::TABLE).
 #[derive(Debug)]
 pub struct Entry {
     /// The key in configuration files; empty if there is none. `mdns_NAME` is the key NAME of the object `mdns`.

@@ -49,7 +49,7 @@ impl Options {
         self.ignored_key_flag.clone_from(&flags.ignored_key_flag);
     }
 
-    /// True if one of the [`ENCRYPTION_KEY_OPTIONS`] is set.
+    /// True if one of the [`ENCRYPTION_KEY_OPTIONS`](super::ENCRYPTION_KEY_OPTIONS) is set.
     pub fn has_key(&self) -> bool {
         !(self.encrypt_key.is_empty() && self.encrypt_key_file.is_empty() && self.keyring_file.is_empty())
     }
