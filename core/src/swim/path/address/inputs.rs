@@ -319,11 +319,15 @@ impl AddressSelector {
 
         let mut survey = MemberListSummary::from_list(cx, SocketAddr::new(from.ip(), own.port()), list);
         survey.gateways.clear();
-        let listed = survey.own_entry.map(|listing| listing.addr);
-        // The peer lists this node at another local address, which the last run has found to be better. A
-        // reply would replace that entry with the untested address.
-        let must_wait =
-            self.state != State::Direct && listed.is_some_and(|at| at != own && self.is_own_socket(at));
+        let expects_better_address = match survey.own_entry {
+            // The peer lists this node at another local address, which the last run has found to be better. A
+            // reply would replace that entry with the untested address.
+            Some(listing) => listing.addr != own && self.is_own_socket(listing.addr),
+            // Members dial a missing seed so often that one would interrupt nearly every test. A lone peer gets
+            // its reply, because it may be starting with `-join`, and would exit.
+            None => self.is_testing() && self.candidates.is_unproven_off_route() && list.nodes.len() > 1,
+        };
+        let must_wait = self.state != State::Direct && expects_better_address;
         if self.state != State::Direct && !must_wait {
             self.cancel_check(cx);
             self.enter_state(State::Direct, TransitionReason::Contact);

@@ -1,7 +1,7 @@
 //! Hosts that share one seed list, and so find their own addresses in it. They meet over a VPN, and each also has a home
 //! address, which it prefers but no other host reaches.
 
-use fyrd_core::serf::{Command, Event};
+use fyrd_core::serf::{Answer, Command, Event};
 use fyrd_sim::link::Link;
 
 use super::*;
@@ -189,4 +189,57 @@ fn a_public_host_that_is_its_own_only_seed_can_be_joined() {
         world.join_without_replay(second, first);
         assert_listed_within(&mut world, &[second], (first, first), 5);
     }
+}
+
+/// Its peers no longer list its address, and each dials it every 10 s. One that does so in the first round trips, before
+/// the address check has begun, still gets the home address.
+#[test]
+fn a_seed_that_was_off_for_minutes_finishes_its_address_check_before_it_answers() {
+    let mut wrong = Vec::new();
+    for seed in 1..=20 {
+        let (mut world, hosts) = vpn_cluster(seed, &["n0", "n1"]);
+        world.net.links.set_usual(Link::steady(Duration::from_millis(60)));
+        world.host_mut(hosts[0]).config.rejoin_after_leave = true;
+        world.ask(hosts[0], Command::Leave);
+        world.crash(hosts[0]);
+        world.run_for(secs(300));
+        world.take_events(hosts[2]);
+
+        start(&mut world, hosts[0], &["n0", "n1"]);
+        world.run_for(secs(60));
+        if take_reported_addresses(&mut world, hosts[2]) != [world.host(hosts[0]).addr().ip()] {
+            wrong.push(seed);
+        }
+    }
+    assert!(wrong.len() <= 2, "seeds {wrong:?}");
+}
+
+fn join_succeeds(world: &mut World, host: HostId, target: HostId) -> bool {
+    let join = world.join_without_replay(host, target);
+    world.run_for(secs(30));
+    matches!(
+        world.host(host).answers[&join],
+        (_, Answer::Joined { contacted: 1, .. })
+    )
+}
+
+#[test]
+fn a_starting_agent_can_join_a_seed_during_its_address_check() {
+    let (mut world, hosts) = stopped_hosts(1);
+    world.add("member");
+    start(&mut world, hosts[0], &["n0", "member"]);
+    world.run_for(secs(1));
+    assert_eq!(world.host(hosts[0]).status_of("member"), None);
+
+    let newcomer = world.add("newcomer");
+    assert!(join_succeeds(&mut world, newcomer, hosts[0]));
+}
+
+#[test]
+fn a_cluster_can_join_a_seed_that_has_reached_no_host() {
+    let (mut world, hosts) = stopped_hosts(1);
+    start(&mut world, hosts[0], &["n0", "n1"]);
+    let [one, other] = ["one", "other"].map(|name| world.add(name));
+    assert!(join_succeeds(&mut world, one, other));
+    assert!(join_succeeds(&mut world, one, hosts[0]));
 }
