@@ -89,6 +89,8 @@ pub struct AddressSelector {
     /// False until this process has been in contact with another member. A node that has left its cluster
     /// must not dial it again.
     has_contacted_member: bool,
+    /// False until a member's ping or ack has reached this process.
+    has_received_packet: bool,
     /// False until the announced address has been tested, or a member has reached it.
     is_tested: bool,
     /// The last time at which a local address appeared or vanished.

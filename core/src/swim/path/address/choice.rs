@@ -136,14 +136,9 @@ impl AddressSelector {
     /// it, as with `docker0` after a first test without any answer. One member list that lacks this node then
     /// suffices for a move, because further lists can take minutes.
     fn is_unreached_off_route_address(&self) -> bool {
-        self.is_unreached_address() && self.candidates.is_unproven_off_route()
-    }
-
-    /// Returns true if the announced address is a local one that no packet has reached since the monitoring
-    /// began. One miss then suffices for a test. Further ones can take minutes, because this node refutes each
-    /// suspicion over TCP.
-    fn is_unreached_address(&self) -> bool {
-        self.active_gateway_allocations().is_none() && self.monitor.confirmed_at().is_none()
+        self.active_gateway_allocations().is_none()
+            && self.candidates.is_unproven_off_route()
+            && self.monitor.confirmed_at().is_none()
     }
 
     /// Returns true if the announced address is a port of a gateway that does not answer.
@@ -355,7 +350,10 @@ impl AddressSelector {
                 .is_some_and(|at| at + FAILOVER_GRACE > self.monitor.last_witness_packet_at());
         let has_failed =
             self.monitor.address_has_failed() || self.is_unreachable() || self.is_address_superseded();
-        let is_suspect = is_missed && (has_changed || self.is_unreached_address());
+        // Further misses can take minutes, because this node refutes each suspicion over TCP.
+        let has_never_worked = !self.has_received_packet && self.active_gateway_allocations().is_none();
+        let is_suspect =
+            is_missed && (has_changed || has_never_worked || self.is_unreached_off_route_address());
         if !self.is_testing() && (has_failed || is_port_lost || is_suspect) {
             self.plan_check(cx, CheckGoal::ReplaceFailedAddress, survey);
         }

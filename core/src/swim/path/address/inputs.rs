@@ -174,6 +174,7 @@ impl AddressSelector {
     /// for another.
     fn note_packet(&mut self, cx: &mut Context<'_>, detector: &mut Detector, is_witness: bool) {
         self.has_contacted_member = true;
+        self.has_received_packet = true;
         let has_vanished =
             self.active_gateway_allocations().is_none() && self.candidates.vanished_at().is_some();
         let has_inside = || {
