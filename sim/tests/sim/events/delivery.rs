@@ -34,7 +34,7 @@ fn user_events_arrive_exactly_once_on_an_unreliable_network() {
         let mut sent = BTreeSet::new();
         for i in 0..24_u8 {
             let host = hosts[usize::from(i) % hosts.len()];
-            assert_eq!(world.ask(host, user_event("deploy", &[i])), Answer::Done);
+            assert_eq!(world.ask(host, user_event("deploy", [i])), Answer::Done);
             sent.insert(vec![i]);
             // Several at once, then a pause, so that senders share Lamport times and then do not.
             if i % 8 == 7 {
@@ -65,7 +65,7 @@ fn a_burst_from_every_node_at_one_lamport_time_is_delivered_whole() {
     let hosts = world.cluster(15);
     for (i, &host) in hosts.iter().enumerate() {
         for j in 0..20_u8 {
-            world.command(host, user_event("burst", &[i as u8, j]));
+            world.command(host, user_event("burst", [i as u8, j]));
         }
     }
     world.run_for(secs(30));
@@ -83,7 +83,7 @@ fn an_event_that_fits_no_packet_travels_by_push_pull_and_leaves_no_backlog() {
         let speaker = world.add_with("speaker", |config| config.user_event_size_limit = 9216);
         world.join_without_replay(speaker, hosts[0]);
         world.run_for(secs(10));
-        assert_eq!(world.ask(speaker, user_event("long", &[7; 9000])), Answer::Done);
+        assert_eq!(world.ask(speaker, user_event("long", [7; 9000])), Answer::Done);
         let heard = |world: &World| {
             hosts
                 .iter()
@@ -111,7 +111,7 @@ fn a_mass_join_does_not_starve_user_events() {
     }
     world.run_for(Duration::from_millis(600));
     for i in 0..10 {
-        assert_eq!(world.ask(hosts[7], user_event("busy", &[i; 300])), Answer::Done);
+        assert_eq!(world.ask(hosts[7], user_event("busy", [i; 300])), Answer::Done);
     }
 
     let sent = world.now();

@@ -220,13 +220,13 @@ fn oversized_and_late_messages_fail_with_serfs_error_messages() {
     let host = hosts[0];
     let failed = |text: &str| Answer::Failed(text.to_owned());
 
-    assert_eq!(world.ask(host, user_event("e", &[0; 481])), Answer::Done);
+    assert_eq!(world.ask(host, user_event("e", [0; 481])), Answer::Done);
     assert_eq!(
-        world.ask(host, user_event("e", &[0; 512])),
+        world.ask(host, user_event("e", [0; 512])),
         failed("user event exceeds configured limit of 512 bytes before encoding")
     );
     assert_eq!(
-        world.ask(host, user_event("e", &[0; 500])),
+        world.ask(host, user_event("e", [0; 500])),
         failed("encoded user event exceeds configured limit of 512 bytes after encoding")
     );
 

@@ -25,7 +25,7 @@ fn encrypted_packets_leak_no_names_and_fit_the_size_limit() {
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
 
     for i in 0..30_u8 {
-        world.ask(hosts[3], user_event("secretevent", &[i; 200]));
+        world.ask(hosts[3], user_event("secretevent", [i; 200]));
     }
     world.run_for(secs(30));
     world.ask(hosts[4], Command::Leave);
