@@ -43,7 +43,7 @@ pub fn command_access_warning(line: &str, shell: Shell) -> Option<String> {
 /// another user.
 #[cfg(unix)]
 pub fn access_warning(path: &Path) -> Option<String> {
-    use nix::unistd::{AccessFlags, Group, access, getegid};
+    use nix::unistd::{AccessFlags, access, getegid};
     use std::os::unix::fs::PermissionsExt;
     let mode = std::fs::metadata(path).ok()?.permissions().mode();
     // A setuid program is a binary, which need not be readable. Some systems install sudo that way.
@@ -60,8 +60,8 @@ pub fn access_warning(path: &Path) -> Option<String> {
     if mode & 0o555 == 0o555 {
         return Some(format!("{shown}: {problem}; check for a noexec mount or an ACL"));
     }
-    let group = Group::from_gid(getegid()).ok().flatten();
-    let group = group.map_or_else(|| getegid().to_string(), |group| group.name);
+    let group = crate::accounts::group_name(getegid().as_raw());
+    let group = shell_words::quote(&group);
     let quoted = shell_words::quote(&shown);
     Some(format!(
         "{shown}: {problem}; run: chgrp {group} {quoted} && chmod ug+rx {quoted}"
