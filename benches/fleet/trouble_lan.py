@@ -2,6 +2,7 @@
 import collections
 import functools
 import random
+import re
 import time
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -29,10 +30,12 @@ NO_PAYLOAD = -1
 HANDLER = """#!/bin/sh
 read -r number
 [ -n "$number" ] || number={no_payload}
-echo "begun $number" >>{heard}
+echo "begun $number $SERF_USER_LTIME" >>{heard}
 sleep {seconds}
-echo "done $number" >>{heard}
+echo "done $number $SERF_USER_LTIME" >>{heard}
 """
+# Fyrd's warning about an interrupted run.
+INTERRUPTED = re.compile(r"\(Lamport time (\d+)\) when the agent stopped\. It may not have finished")
 ROWS = {
     "troubles": "troubles",
     "killed": "of them power cuts and killed agents",
@@ -83,20 +86,34 @@ class Scenario(Fleet):
                 self.taken.append(number)
 
     def lines(self, host: int) -> list[tuple[str, int]]:
-        return [(word, int(number)) for word, number in self.read_lines(host, self.heard)]
+        return [(word, int(number)) for word, number, _ in self.read_lines(host, self.heard)]
 
-    def count_events(self, taken: list[int]) -> collections.Counter[str]:
+    def interrupted_at_start(self, host: int, plan: list[Trouble]) -> set[int]:
+        """The events whose handler lost power before it had written its first line. Only the agent's warning tells them
+        from lost events, and each power cut explains at most one."""
+        power_cuts = sum(trouble.host == host and trouble.kind == "power" for trouble in plan)
+        if not power_cuts:
+            return set()
+
+        log = self.on(host, "journalctl", "--output=cat", "--unit", self.name, check=False)
+        times = set(INTERRUPTED.findall(log))
+        # Host 1 has no trouble, so it knows the Lamport time of every event.
+        reported = {int(number) for _, number, ltime in self.read_lines(1, self.heard) if ltime in times}
+        unseen = reported - {number for _, number in self.lines(host)}
+        return set(sorted(unseen)[:power_cuts])
+
+    def count_events(self, taken: list[int], plan: list[Trouble]) -> collections.Counter[str]:
         """What each host had to handle, and what it did."""
         total: collections.Counter[str] = collections.Counter()
         for host in range(1, self.count + 1):
-            total.update(judge(taken, self.lines(host)))
+            total.update(judge(taken, self.lines(host), self.interrupted_at_start(host, plan)))
         return total
 
     def explain(self, taken: list[int], plan: list[Trouble]) -> None:
         """Names missing events, with the trouble that their host had next to them."""
         told = 0
         for host in range(1, self.count + 1):
-            seen = {number for _, number in self.lines(host)}
+            seen = {number for _, number in self.lines(host)} | self.interrupted_at_start(host, plan)
             for number in taken:
                 if number not in seen and (told := told + 1) <= TOLD:
                     sent = number * EVERY_S
@@ -116,11 +133,11 @@ class Scenario(Fleet):
             list(pool.map(functools.partial(self.trouble, begin), plan))
             sent.result()
         taken = self.taken
-        counts = self.count_events(taken)
+        counts = self.count_events(taken, plan)
         changed = time.monotonic()
         while counts["missing"] and time.monotonic() < changed + QUIET_S:
             time.sleep(1)
-            now = self.count_events(taken)
+            now = self.count_events(taken, plan)
             if now != counts:
                 counts, changed = now, time.monotonic()
         self.explain(taken, plan)
@@ -130,7 +147,7 @@ class Scenario(Fleet):
         return {**counts, "unconverged": 0, "agreed": agreed_after}
 
 
-def judge(taken: Iterable[int], lines: list[tuple[str, int]]) -> dict[str, int]:
+def judge(taken: Iterable[int], lines: list[tuple[str, int]], interrupted_at_start: set[int]) -> dict[str, int]:
     """Holds what one host handled against what it had to handle: each event that was taken, once. An event whose handler
     a power cut or a shutdown ended in the middle is not due, and is not repeated."""
     begun = collections.Counter(number for word, number in lines if word == "begun")
@@ -140,7 +157,7 @@ def judge(taken: Iterable[int], lines: list[tuple[str, int]]) -> dict[str, int]:
     for number in order:
         late += number < latest
         latest = max(latest, number)
-    interrupted = {number for number in taken if begun[number] and not done[number]}
+    interrupted = {number for number in taken if begun[number] and not done[number]} | interrupted_at_start
     due = [number for number in taken if number not in interrupted]
     return {
         "due": len(due),
