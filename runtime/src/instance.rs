@@ -66,6 +66,7 @@ impl Instance {
         }
         tokio::spawn(supervise("the keyring store", self.handle.maintain_keys()));
         if let Some(hosts) = self.hosts {
+            hosts.start_key_exchange().await;
             tokio::spawn(supervise(
                 "the host key exchange",
                 Arc::clone(&hosts).run_key_exchange(),

@@ -63,6 +63,18 @@ struct UnsavedEvents {
 }
 
 impl HostKeys {
+    /// Starts the exchange with the list that [`HostKeys::open`] has read. Call this before the driver runs: a node
+    /// without the exchange answers like an older version, so its peers would postpone their statements for hours.
+    pub(crate) async fn start_key_exchange(&self) {
+        let list = self.cached_list();
+        // The list has no owner if its file is unreadable. The first successful update then starts the exchange.
+        if list.owner.is_some() {
+            let directory = self.key_directory(&list, list.serial());
+            // This fails only after the driver has stopped.
+            let _ = self.driver.send_host_key_input(Input::Stored(directory)).await;
+        }
+    }
+
     /// Runs the host key exchange and keeps the file up to date, until the driver stops.
     pub async fn run_key_exchange(self: Arc<Self>) {
         let Ok(mut updates) = self.driver.subscribe_key_updates().await else {

@@ -4,6 +4,7 @@
 mod file;
 mod recovery;
 mod rotations;
+mod start;
 mod statements;
 
 use std::net::SocketAddr;
@@ -39,12 +40,7 @@ impl Host {
         let keyring = directory.path().join("keyring");
         let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let addr = sockets.local_addr();
-        let node = NodeConfig::new(name, addr, Profile::builtin("lan").unwrap(), 1);
-        let mut config = DriverConfig {
-            keyring: Some(Keyring::new(cluster_key(1))),
-            keyring_file: Some(keyring.clone()),
-            ..DriverConfig::new(node)
-        };
+        let mut config = driver_config(name, addr, &keyring);
 
         let (driver, handle) = Driver::new(sockets, &mut config).unwrap();
         tokio::spawn(driver.run());
@@ -114,6 +110,15 @@ async fn start_pair() -> (Host, Host) {
     a.add("b", b.hosts.own(), BEFORE_THEFT).await;
     b.add("a", a.hosts.own(), BEFORE_THEFT).await;
     (a, b)
+}
+
+fn driver_config(name: &str, addr: SocketAddr, keyring: &Path) -> DriverConfig {
+    let node = NodeConfig::new(name, addr, Profile::builtin("lan").unwrap(), 1);
+    DriverConfig {
+        keyring: Some(Keyring::new(cluster_key(1))),
+        keyring_file: Some(keyring.to_owned()),
+        ..DriverConfig::new(node)
+    }
 }
 
 fn open(keyring: &Path, name: &str, driver: &Handle) -> Arc<HostKeys> {
