@@ -91,6 +91,18 @@ impl Sandbox {
 }
 
 #[test]
+fn the_summary_repeats_the_panic_of_a_failed_test() {
+    let panic = "thread a::races panicked at a.rs:1:1:\nno answer\n";
+    let sandbox = Sandbox::new("");
+    sandbox.test(None, &format!("printf 'running 1 test\n{panic}'; ! mkdir tried"));
+
+    let (said, _) = sandbox.run("agent a::");
+
+    let summary = format!("=== The first panic of each failure\n{panic}\n");
+    assert!(said.contains(&summary), "{said}");
+}
+
+#[test]
 fn a_test_that_passes_only_alone_fails_the_run_unless_it_is_listed() {
     for (flaky, passes_alone, succeeds) in [
         ("", true, false),
