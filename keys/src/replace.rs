@@ -94,7 +94,8 @@ pub struct Staged {
     /// Whether the new file is in another directory than the old one, because no file can be made there.
     apart: bool,
     /// Why the new file lacks the ACL of the old one. This matters only after a rename: a write in place keeps the ACL.
-    acl_error: Option<io::Error>,
+    /// It is a string because `io::Error` is not `UnwindSafe`, which this public type must remain.
+    acl_error: Option<String>,
 }
 
 impl Staged {
@@ -160,7 +161,7 @@ impl Staged {
 fn rename(
     file: TempPath,
     target: &Path,
-    acl_error: Option<io::Error>,
+    acl_error: Option<String>,
 ) -> Result<(), (ReplaceError, Option<TempPath>)> {
     rename_with(file, target, |file| file.persist(target))?;
     if let Some(error) = acl_error {
@@ -286,7 +287,7 @@ fn stage_in(
     }
     // An ACL grants access to the file's group, so the group is set first.
     let acl_error = if keeps_acl {
-        copy_acl(&target, &new).err()
+        copy_acl(&target, &new).err().map(|error| error.to_string())
     } else {
         None
     };
