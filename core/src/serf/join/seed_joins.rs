@@ -119,7 +119,6 @@ impl Dialer {
         if !self.has_skipped_alias && itself.iter().any(|addr| *addr != me) {
             self.has_skipped_alias = true;
             self.is_seed = true;
-            members.schedule_expiry_of_missing_members(cx);
         }
 
         let all_found = looked_up.iter().all(|seed| seed.found.is_ok());

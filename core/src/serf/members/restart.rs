@@ -100,7 +100,7 @@ impl MemberList {
     }
 
     /// Gives the members of the last run one reconnect interval to reappear.
-    pub fn schedule_expiry_of_missing_members(&self, cx: &mut Context) {
+    pub(super) fn schedule_expiry_of_missing_members(&self, cx: &mut Context) {
         if !self.alive_in_last_run.is_empty() {
             let wait = cx.config.profile.serf.reconnect_interval;
             cx.set_timer(wait, Timer::ExpireMissingMembers);

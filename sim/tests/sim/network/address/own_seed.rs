@@ -141,7 +141,7 @@ fn a_first_host_whose_other_seed_is_down_runs_boot_events_and_outlives_retry_max
 
 /// A host that still awaits its members owns no job.
 #[test]
-fn a_restarted_first_host_stops_waiting_for_members_that_are_down() {
+fn a_restarted_first_host_keeps_waiting_for_members_that_are_down() {
     for seeds in [&["n0", "n1"][..], &["n0", "unresolved"], &["n0"]] {
         let (mut world, hosts) = vpn_cluster(1, seeds);
         for &host in &hosts {
@@ -149,13 +149,41 @@ fn a_restarted_first_host_stops_waiting_for_members_that_are_down() {
         }
         start(&mut world, hosts[0], seeds);
         send_boot_event(&mut world, hosts[0]);
-        world.run_for(secs(45));
-        assert!(!world.node(hosts[0]).misses_all(), "{seeds:?}");
-        world.run_for(secs(16));
+        world.run_for(secs(61));
         assert_eq!(world.host(hosts[0]).user_events().len(), 1, "{seeds:?}");
 
         world.run_for(secs(300));
+        assert!(world.node(hosts[0]).misses_all(), "{seeds:?}");
         assert_eq!(world.host(hosts[0]).failed_joins, [], "{seeds:?}");
+
+        start(&mut world, hosts[1], &["n0", "n1"]);
+        let has_noticed = |world: &World| world.all_see(&hosts[..1], hosts[2], MemberStatus::Failed);
+        assert!(world.run_until(secs(120), has_noticed), "{seeds:?}");
+        assert!(!world.node(hosts[0]).misses_all(), "{seeds:?}");
+    }
+}
+
+#[test]
+fn a_seed_that_restarts_twice_while_it_is_isolated_reports_no_member_as_failed() {
+    for own in OWN_NAMES {
+        let (mut world, hosts) = vpn_cluster(1, &[own, "n1"]);
+        world.net.links.partition(&hosts[..1], &hosts[1..]);
+        for restart in 1..=2 {
+            world.crash(hosts[0]);
+            start(&mut world, hosts[0], &[own, "n1"]);
+            world.run_for(secs(300));
+            assert!(world.node(hosts[0]).misses_all(), "{own}, restart {restart}");
+        }
+
+        world.net.links.heal();
+        assert!(
+            world.run_until(secs(120), |world| world.all_alive(&hosts)),
+            "{own}"
+        );
+        for peer in ["n1", "n2"] {
+            let failures = world.host(hosts[0]).member_events(MemberEventKind::Failed, peer);
+            assert!(failures.is_empty(), "{own}, {peer}");
+        }
     }
 }
 
