@@ -204,12 +204,15 @@ impl Dialer {
         // seen there.
         let is_address = name.parse::<SocketAddr>().is_ok() || name.parse::<IpAddr>().is_ok();
         let me = cx.facts.socket();
+        // An alias may also be the address of a load balancer, which picks another host next time. For a node
+        // that has only reached itself, that is the only way into the cluster.
+        let skips_aliases = self.has_skipped_alias || members.len() > 1;
 
         let mut is_missing = false;
         for addr in found
             .into_iter()
             .map(|target| target.addr)
-            .filter(|addr| *addr != me && !is_own_socket(*addr))
+            .filter(|addr| *addr != me && !(skips_aliases && is_own_socket(*addr)))
         {
             let member = members.live_or_failed_at(addr).or(near.get(&addr)).cloned();
             is_missing |= member.is_none();

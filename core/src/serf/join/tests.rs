@@ -17,6 +17,9 @@ use crate::wire::{EventFlags, PushPullState, SerfMessage};
 
 const NOISE: &[&str] = &["store", "member", "isolated"];
 
+/// The name of a second address of the tested node.
+const ALIAS: &str = "v";
+
 fn cluster(names: &[&str]) -> TestNode {
     TestNode::in_cluster(names).ignoring(NOISE)
 }
@@ -90,8 +93,9 @@ fn resolve(node: &mut TestNode, seeds: &[(&str, &[&str])]) {
             _ => Ok(targets(members)),
         },
     });
+    let is_own_socket = |addr| addr == addr_of("me") || addr == addr_of(ALIAS);
     node.serf
-        .handle_resolved_seeds(node.now, looked_up.collect(), |addr| addr == addr_of("me"));
+        .handle_resolved_seeds(node.now, looked_up.collect(), is_own_socket);
 }
 
 fn set_seeds(node: &mut TestNode, names: &[&str]) {

@@ -282,3 +282,46 @@ fn a_seed_at_a_members_lan_address_is_recognised_as_that_member() {
     node.expect(&[]);
     assert!(node.serf.is_seed());
 }
+
+/// A new node whose only seed is a load balancer at a local address, which has picked the node itself.
+fn joined_to_itself() -> TestNode {
+    let mut node = lone_node();
+    start_retry_join(&mut node, None);
+    resolve(&mut node, &[("web", &[ALIAS])]);
+    node.expect(&["dial v, skipping old events"]);
+    succeed(&mut node, &[]);
+    node
+}
+
+/// Answers a periodic look-up with the node's alias, and returns true if the node dials that.
+fn dials_alias(node: &mut TestNode) -> bool {
+    resolve(node, &[("web", &[ALIAS])]);
+    node.take();
+    let mut dialled = node.joins.iter().flat_map(|(_, targets)| targets);
+    dialled.any(|target| target.addr == addr_of(ALIAS))
+}
+
+#[test]
+fn a_node_that_has_only_reached_itself_dials_its_alias_again() {
+    assert!(dials_alias(&mut joined_to_itself()));
+}
+
+#[test]
+fn a_node_that_knows_a_live_or_failed_member_does_not_dial_its_alias() {
+    let mut node = joined_to_itself();
+    node.alive("a");
+    assert!(!dials_alias(&mut node));
+
+    node.dead("a");
+    assert!(!dials_alias(&mut node));
+}
+
+#[test]
+fn an_alias_that_retry_join_has_skipped_is_not_dialled_later() {
+    let mut node = lone_node();
+    start_retry_join(&mut node, None);
+    resolve(&mut node, &[("web", &[ALIAS, "a"])]);
+    node.expect(&["dial a, skipping old events"]);
+    fail(&mut node, Cause::Refused);
+    assert!(!dials_alias(&mut node));
+}
