@@ -120,7 +120,10 @@ impl Node {
                 }
             }
             Input::Stream { from, id, message } => {
-                swim.handle_stream(&mut self.shared.at(now, serf), from, id, message)
+                swim.choose_address_for_reply(&mut self.shared.at(now, serf), message);
+                self.announce_address_change(now);
+                let cx = &mut self.shared.at(now, &mut self.serf);
+                self.swim.handle_stream(cx, from, id, message);
             }
             Input::Exchange { id, result } => {
                 swim.handle_exchange(&mut self.shared.at(now, serf), id, result)

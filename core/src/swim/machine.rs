@@ -67,6 +67,16 @@ impl Swim {
         self.path.handle_message(cx, &mut self.detector, from, message);
     }
 
+    /// Chooses the address that the reply to this message has to name. Announce any change before
+    /// [`Swim::handle_stream`].
+    pub(crate) fn choose_address_for_reply(&mut self, cx: &mut Context<'_>, message: &StreamMessage<'_>) {
+        if let StreamMessage::PushPull(list) = message {
+            self.path
+                .address_selector
+                .conclude_first_test(cx, &mut self.detector, list);
+        }
+    }
+
     /// Handles the message of a stream that a peer has opened. If there is a reply, it is sent before this
     /// method returns.
     pub fn handle_stream(

@@ -2,6 +2,7 @@ mod allocations;
 mod failures;
 mod gateway;
 mod guest;
+mod interrupted_check;
 mod near_addresses;
 mod network;
 mod start;

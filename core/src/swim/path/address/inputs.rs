@@ -10,7 +10,7 @@ use super::candidates::FAILOVER_GRACE;
 use super::check::Evidence;
 use super::hold_down::HoldDowns;
 use super::retest::RetestSchedule;
-use super::survey::{MemberListSummary, is_from_other_cluster};
+use super::survey::{MemberListSummary, OwnEntry, is_from_other_cluster};
 use super::transition::{TransitionReason, own_incarnation};
 use super::watch::Witnesses;
 use super::{AddressPolicy, AddressSelector, CheckGoal, LocalAddress, State};
@@ -284,6 +284,46 @@ impl AddressSelector {
         }
     }
 
+    /// Concludes the first test early if another address than the chosen one has the best result so far. The
+    /// peer that has sent `list` cannot wait for the end, because an agent with `-join` exits without a reply.
+    pub(crate) fn conclude_first_test(
+        &mut self,
+        cx: &mut Context<'_>,
+        detector: &mut Detector,
+        list: &PushPull<'_>,
+    ) {
+        let (State::Checking { .. }, Some((_, check))) = (self.state, &self.check) else {
+            return;
+        };
+        // A peer that sends no members only reads the reply.
+        if list.nodes.is_empty() {
+            return;
+        }
+
+        // An address at which members list this node has worked before, so its echo may only be late.
+        let own = cx.config.facts.socket();
+        if check.survey.own_entry.is_some_and(|listing| listing.addr == own) {
+            return;
+        }
+
+        let reached = check.best_address_with(Evidence::Reached);
+        let Some((ip, port)) = reached.or(check.best_address_with(Evidence::Echoed)) else {
+            return;
+        };
+        let best = ip.socket(port);
+        if best != own && self.listed_alias(cx, list).is_none_or(|alias| alias == best) {
+            self.cancel_check(cx);
+            self.switch_to(cx, detector, (ip, port), TransitionReason::Tested);
+        }
+    }
+
+    /// The address at which `list` has this node, if that is a local one but not the announced one. The last
+    /// run has then found it to be better.
+    fn listed_alias(&self, cx: &Context<'_>, list: &PushPull<'_>) -> Option<SocketAddr> {
+        let listed = OwnEntry::from_list(cx, list)?.addr;
+        (listed != cx.config.facts.socket() && self.is_own_socket(listed)).then_some(listed)
+    }
+
     /// Handles a push/pull that a peer has started. It shows that the peer reaches this host, though perhaps
     /// not at the announced address. Returns false if the peer must get no reply yet.
     pub fn note_incoming_push_pull(
@@ -320,15 +360,8 @@ impl AddressSelector {
 
         let mut survey = MemberListSummary::from_list(cx, SocketAddr::new(from.ip(), own.port()), list);
         survey.gateways.clear();
-        let expects_better_address = match survey.own_entry {
-            // The peer lists this node at another local address, which the last run has found to be better. A
-            // reply would replace that entry with the untested address.
-            Some(listing) => listing.addr != own && self.is_own_socket(listing.addr),
-            // Members dial a missing seed so often that one would interrupt nearly every test. A lone peer gets
-            // its reply, because it may be starting with `-join`, and would exit.
-            None => self.is_testing() && self.candidates.is_unproven_off_route() && list.nodes.len() > 1,
-        };
-        let must_wait = self.state != State::Direct && expects_better_address;
+        // A reply would replace the peer's entry with the untested address.
+        let must_wait = self.state != State::Direct && self.listed_alias(cx, list).is_some();
         if self.state != State::Direct && !must_wait {
             self.cancel_check(cx);
             self.enter_state(State::Direct, TransitionReason::Contact);

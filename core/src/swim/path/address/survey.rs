@@ -46,11 +46,7 @@ impl MemberListSummary {
     pub fn from_list(cx: &mut Context<'_>, peer: SocketAddr, list: &PushPull<'_>) -> MemberListSummary {
         let own = cx.config;
         let is_other = |node: &&PushNodeState<'_>| node.name != &*own.facts.name;
-        let listing = list
-            .nodes
-            .iter()
-            .find(|node| !is_other(node))
-            .and_then(OwnEntry::from_node);
+        let listing = OwnEntry::from_list(cx, list);
 
         let live = list.nodes.iter().filter(is_other);
         let live = live.filter(|node| node.state == State::Alive.code());
@@ -111,7 +107,9 @@ pub fn is_from_other_cluster(cx: &Context<'_>, members: &Members, list: &PushPul
 }
 
 impl OwnEntry {
-    fn from_node(node: &PushNodeState<'_>) -> Option<OwnEntry> {
+    /// Finds this node's entry in a peer's list.
+    pub(super) fn from_list(cx: &Context<'_>, list: &PushPull<'_>) -> Option<OwnEntry> {
+        let node = list.nodes.iter().find(|node| cx.is_me(node.name))?;
         Some(OwnEntry {
             addr: address_of(node)?,
             is_alive: node.state == State::Alive.code(),

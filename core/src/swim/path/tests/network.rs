@@ -175,8 +175,18 @@ impl Network {
 
     /// Lets a peer start a push/pull with the node.
     pub fn receive_push_pull(&mut self, from: u8) {
-        let list = self.cluster_list();
-        match self.node.receive_stream(addr(from), &list) {
+        self.receive_list(from, &self.cluster_list());
+    }
+
+    /// Like [`Network::receive_push_pull`], but with this encoded list instead of the cluster's.
+    pub fn receive_list(&mut self, from: u8, list: &[u8]) {
+        with_stream_message(list, |message| {
+            self.node
+                .with(|swim, cx| swim.choose_address_for_reply(cx, message));
+        });
+        self.announce_new_address();
+
+        match self.node.receive_stream(addr(from), list) {
             Some(_) => self.record("answers push/pull"),
             None => self.record("ignores push/pull"),
         }

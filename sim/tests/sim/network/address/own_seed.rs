@@ -220,9 +220,9 @@ fn a_public_host_that_is_its_own_only_seed_can_be_joined() {
 }
 
 /// Its peers no longer list its address, and each dials it every 10 s. One that does so in the first round trips, before
-/// the address check has begun, still gets the home address.
+/// any echo, still gets the home address.
 #[test]
-fn a_seed_that_was_off_for_minutes_finishes_its_address_check_before_it_answers() {
+fn a_seed_that_was_off_for_minutes_answers_with_the_address_that_has_echoed() {
     let mut wrong = Vec::new();
     for seed in 1..=20 {
         let (mut world, hosts) = vpn_cluster(seed, &["n0", "n1"]);
@@ -261,6 +261,55 @@ fn a_starting_agent_can_join_a_seed_during_its_address_check() {
 
     let newcomer = world.add("newcomer");
     assert!(join_succeeds(&mut world, newcomer, hosts[0]));
+}
+
+/// An agent with a snapshot can meet a neighbour before it dials the seed of its `-join`.
+#[test]
+fn a_host_that_knows_a_member_can_join_a_seed_during_its_address_check() {
+    let (mut world, hosts) = stopped_hosts(1);
+    let [_, joiner, neighbour] = ["member", "joiner", "neighbour"].map(|name| world.add(name));
+    assert!(join_succeeds(&mut world, joiner, neighbour));
+    start(&mut world, hosts[0], &["n0", "member"]);
+    world.run_for(secs(1));
+    assert_eq!(world.host(hosts[0]).status_of("member"), None);
+
+    // Gossip could overtake the reply, and hide a wrong address in it.
+    world.net.links.close(joiner);
+    let join = world.join_without_replay(joiner, hosts[0]);
+    assert!(world.run_until(secs(1), |world| world.host(joiner).answers.contains_key(&join)));
+    let reported = take_reported_addresses(&mut world, joiner);
+    assert_eq!(reported, [world.host(hosts[0]).addr().ip()]);
+}
+
+fn assert_power_cut_keeps_the_vpn_address(start_interval: Duration) {
+    for seed in SEEDS {
+        let (mut world, hosts) = vpn_cluster(seed, &["n0", "n1"]);
+        world.net.links.set_usual(Link::steady(Duration::from_millis(60)));
+        for &host in &hosts {
+            world.vanish(host);
+        }
+        for &host in hosts.iter().rev() {
+            start(&mut world, host, &["n0", "n1"]);
+            world.run_for(start_interval);
+        }
+        world.take_events(hosts[2]);
+
+        world.run_for(secs(120));
+        let reported = take_reported_addresses(&mut world, hosts[2]);
+        assert_eq!(
+            reported,
+            [world.host(hosts[0]).addr().ip()],
+            "seed {seed}, {start_interval:?}"
+        );
+    }
+}
+
+/// The first host to end its address check joins the others, which may still be in theirs.
+#[test]
+fn a_seed_announces_only_its_vpn_address_after_all_hosts_have_lost_power() {
+    for millis in [0, 500, 800, 1000] {
+        assert_power_cut_keeps_the_vpn_address(Duration::from_millis(millis));
+    }
 }
 
 #[test]
