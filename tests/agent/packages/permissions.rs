@@ -24,6 +24,15 @@ fn replaced_files_keep_their_readers_or_the_operator_is_told() {
     ]);
 }
 
+#[test]
+#[ignore = "root"]
+fn handlers_can_use_setgid_directories_but_gain_no_privileges() {
+    run(&[
+        "a_handler_can_copy_and_chmod_a_setgid_directory",
+        "a_setuid_program_gives_a_handler_no_privileges",
+    ]);
+}
+
 fn run(cases: &[&str]) {
     let hosts = Hosts::start(&["alpha"]);
     hosts.succeed(

@@ -27,6 +27,30 @@ render() {
     done
 }
 
+# in_handler COMMAND: runs a command in an event handler, and fails if that does.
+in_handler() {
+    rm -f status
+    echo '{"event_handlers": ["user:run=sh; echo $? >/run/fyrd/status"]}' >/etc/fyrd/run.json
+    restart
+    fyrd event -coalesce=false run "$1"
+    eventually 'test -s status'
+    [ "$(cat status)" = 0 ]
+}
+
+a_handler_can_copy_and_chmod_a_setgid_directory() {
+    mkdir -p /etc/fyrd/site/pages
+    test -g /etc/fyrd/site/pages
+    in_handler 'cp -r /etc/fyrd/site /run/fyrd/copy'
+    in_handler 'cp -r --preserve=mode /etc/fyrd/site /run/fyrd/exact && chmod -R g+w /run/fyrd/exact'
+    test -g exact/pages
+}
+
+a_setuid_program_gives_a_handler_no_privileges() {
+    install -m 4755 /usr/bin/id /usr/local/bin/setuid-id
+    [ "$(runuser -u fyrd -- /usr/local/bin/setuid-id -un)" = root ]
+    in_handler '/usr/local/bin/setuid-id -un | grep -x fyrd'
+}
+
 only_a_first_installation_sets_the_setgid_bit() {
     has_mode() { [ "$(stat -c %U:%G:%a /etc/fyrd)" = "root:fyrd:$1" ]; }
 
