@@ -234,5 +234,13 @@ fn a_host_joins_directly_if_the_gateway_has_no_free_port() {
         let has_joined = |world: &World| world.host(laptop).answers.contains_key(&join);
         assert!(world.run_until(secs(25), has_joined), "seed {seed}");
         assert!(world.node(laptop).via().is_none(), "seed {seed}");
+
+        // No member reaches the host, so it asks for a port again when it is suspected. It keeps its address meanwhile.
+        world.run_for(secs(25));
+        let request = world.node(laptop).via();
+        assert!(request.is_some_and(|(_, is_waiting)| is_waiting), "seed {seed}");
+        let own = world.host(laptop).addr();
+        assert_eq!(world.node(laptop).address(), own, "seed {seed}");
+        assert_eq!(listed_address(&world, hosts[2], laptop), Some(own), "seed {seed}");
     }
 }

@@ -50,3 +50,14 @@ fn time_in_system_suspend_counts_towards_the_ten_second_grace_period_of_a_vanish
     net.suspend(Duration::from_secs(60));
     net.expect_within(5, "announces 10.1.0.1");
 }
+
+/// Members always suspect a host that was suspended, so that says nothing about its address.
+#[test]
+fn an_address_that_worked_before_a_suspend_is_not_tested_at_the_first_suspicion() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.suspend(Duration::from_secs(60));
+    net.block("10.0.0.1");
+
+    net.expect_within(6, "push/pull NotListed").and_no("dial-back");
+    net.expect_within(20, "announces g3");
+}
