@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Checker, Sight};
 use crate::{HostId, Tapped};
 use fyrd_core::node::Reach;
-use fyrd_core::serf::{Event, MemberStatus};
+use fyrd_core::serf::{Answer, Event, MemberStatus};
 use fyrd_core::time::Time;
 use fyrd_core::wire::{FLAG_NO_BROADCAST, Message, Scratch, SerfMessage, decode_datagram};
 
@@ -48,6 +48,14 @@ fn can_gossip(sight: &Sight<'_>, id: HostId, at: Time) -> bool {
         && sight.citizens().any(|citizen| citizen == id)
 }
 
+/// Returns true if a host has started this query since its last restart. Gossip can also bring it a query of an earlier
+/// run, which has ended, and which it must discard while it has no peer.
+fn is_from_current_run(sight: &Sight<'_>, sender: HostId, ltime: u64, id: u32) -> bool {
+    let born = sight.standing(sender).born;
+    let mut answers = sight.world.host(sender).answers.values();
+    answers.any(|(at, answer)| *at >= born && *answer == Answer::QueryStarted { ltime, id })
+}
+
 /// The queries that a packet gossips, without those that it repeats for one member.
 fn gossiped_queries(packet: &Tapped) -> Vec<(u64, u32)> {
     let mut scratch = Scratch::default();
@@ -80,6 +88,7 @@ impl Checker for Gossips {
                     ltime, id, source, ..
                 } = &**event
                     && source == host.name()
+                    && is_from_current_run(sight, sender, *ltime, *id)
                 {
                     self.unsent.insert((sender, *ltime, *id), *at);
                 }

@@ -213,6 +213,28 @@ fn the_checker_detects_a_member_that_has_stopped_gossiping() {
 }
 
 #[test]
+fn the_checker_expects_no_gossip_of_a_query_that_returns_to_its_restarted_sender() {
+    let mut world = World::new(WorldConfig::new(1));
+    world.tap();
+    let hosts = world.cluster(2);
+    let mut watch = Watch::with(vec![Box::new(Gossips::default())]);
+    watch.run_for(&mut world, secs(3));
+    world.freeze(hosts[1]);
+    world.command(hosts[0], Command::Query(Default::default()));
+    watch.run_for(&mut world, secs(1));
+    world.crash(hosts[0]);
+    world.start(hosts[0]);
+    watch.run_for(&mut world, secs(1));
+
+    // The query returns while its sender is alone, and the sender has a peer by the next check.
+    world.thaw(hosts[1]);
+    assert!(world.run_until(secs(1), |world| world.host(hosts[0]).queries().len() == 2));
+    world.join_without_replay(hosts[0], hosts[1]);
+    watch.run_for(&mut world, secs(5));
+    assert_eq!(watch.findings(), []);
+}
+
+#[test]
 fn the_checker_detects_a_lost_query_response_and_a_query_handled_twice() {
     let scenario = |world: &mut World, hosts: &[HostId], watch: &mut Watch| {
         world.host_mut(hosts[4]).responder = Some(b"answer".to_vec());
