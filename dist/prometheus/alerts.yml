@@ -95,7 +95,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} agents of {{ $labels.job }} could not reach all hosts in a key rotation that excludes a stolen host"
-          description: "`fyrd keys hosts` lists the problems. Usually a host was reinstalled: run `fyrd keys trust FINGERPRINT` on any other host."
+          description: >-
+            `fyrd keys hosts` lists the problems. If you have reinstalled a host, run that command there, and take the fingerprint
+            from the line `this host`. Then run `fyrd keys trust FINGERPRINT` on any other host.
       - alert: FyrdSnapshotDegraded
         expr: fyrd_snapshot_degraded == 1
         for: 5m

@@ -92,7 +92,8 @@ impl From<&str> for Problem {
 }
 
 /// Advice about the form of a key.
-pub const KEY_FORMAT_ADVICE: &str = "A key is 16, 24 or 32 bytes in base64; 'fyrd keygen' creates one.";
+pub const KEY_FORMAT_ADVICE: &str = "A key is 16, 24 or 32 bytes in base64. 'fyrd keys export' on a member \
+    prints an existing cluster's key; 'fyrd keygen' creates one for a new cluster.";
 
 impl Advice for KeyError {
     fn advice(&self) -> Option<&'static str> {

@@ -89,8 +89,8 @@ impl Advice for DialError {
             ),
             DialError::Connect { source, .. } => match source.kind() {
                 io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => Some(
-                    "No agent is listening there. Start one with 'fyrd agent', or set its address with \
-                     -rpc-addr=HOST:PORT or SERF_RPC_ADDR.",
+                    "No agent is listening there. Start one with 'fyrd agent' and its usual options, or set its \
+                     address with -rpc-addr=HOST:PORT or SERF_RPC_ADDR.",
                 ),
                 io::ErrorKind::PermissionDenied => Some(
                     "The agent's socket belongs to another user: run this command as that user, or as root.",

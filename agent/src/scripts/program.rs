@@ -64,7 +64,8 @@ pub fn access_warning(path: &Path) -> Option<String> {
     let group = shell_words::quote(&group);
     let quoted = shell_words::quote(&shown);
     Some(format!(
-        "{shown}: {problem}; run: chgrp {group} {quoted} && chmod ug+rx {quoted}"
+        "{shown}: {problem}; run: chgrp {group} {quoted} && chmod ug+rx {quoted} (if the agent runs with \
+         another group, use that one)"
     ))
 }
 

@@ -15,7 +15,7 @@ use crate::serf::keyring::{self, HELD_BACK, KeyBytes, KeyOp, KeyRestriction};
 
 /// The error with which a [locked](Keyring::is_locked) keyring refuses the requests of a rotation.
 pub(super) const KEYRING_LOCKED: &str = "A key was installed manually on this host, so other members cannot change its keys. \
-    On that host, finish with 'fyrd keys use -here' and 'remove -here', or withdraw the key";
+    See 'fyrd keys list'";
 
 /// A requested keyring change. The variants are the possible origins, in descending priority.
 #[derive(Debug)]

@@ -256,10 +256,14 @@ impl<'v> ListingBuilder<'v> {
         if let Some(entry) = revocation {
             (KeyState::Revoked, self.describe_revocation(entry))
         } else if presented != key {
-            let remark = format!(
+            let mut remark = format!(
                 "has another key now, {}, which is not trusted",
                 presented.fingerprint()
             );
+            // The row shows the old key's fingerprint, and `keys trust` with that one lifts the revocation.
+            if self.trust.revoked.contains_key(&key) {
+                remark += "; the old one is revoked";
+            }
             (KeyState::Changed, remark)
         } else if let Some(stolen) = self.trust.stolen.get(&key) {
             (KeyState::Stolen, format!("has the key of {stolen}"))
@@ -422,6 +426,19 @@ mod tests {
         );
         let revocation = format!("{} of revoked, revoked on {DAY} by healthy", key(5).fingerprint());
         assert_eq!(listing.revocations, [revocation]);
+    }
+
+    #[test]
+    fn a_new_host_with_a_stolen_ones_name_is_listed_with_the_old_key_marked_as_revoked() {
+        let mut list = HostList::default();
+        add(&mut list, "b", key(1), DAY);
+        store(&mut list, 0, 1, &format!("revokes 1 {}", key(1)));
+        present_key(&mut list, "b", 2);
+
+        let host = listing(&list, &alive(&["b"]), TrustPolicy::All).hosts.remove(0);
+
+        assert_eq!((host.key, host.state), (Some(key(1)), KeyState::Changed));
+        assert!(host.remark.ends_with("; the old one is revoked"), "{host:?}");
     }
 
     #[test]

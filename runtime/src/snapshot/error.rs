@@ -46,7 +46,7 @@ pub enum OpenError {
     /// A later version of the program wrote the snapshot.
     #[error(
         "open {}: the snapshot has schema {found}, but this version supports only up to {known}; run the newer \
-         version, or use another snapshot",
+         version",
         path.display()
     )]
     Newer {

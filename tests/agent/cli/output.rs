@@ -49,11 +49,13 @@ fn errors_end_with_a_suggestion_or_advice() {
         ),
         (
             format!("members {unused_rpc_flag}"),
-            "No agent is listening there. Start one with 'fyrd agent', or set its address with -rpc-addr=HOST:PORT or SERF_RPC_ADDR.",
+            "No agent is listening there. Start one with 'fyrd agent' and its usual options, or set its address with \
+             -rpc-addr=HOST:PORT or SERF_RPC_ADDR.",
         ),
         (
             "agent -encrypt=abc".to_owned(),
-            "A key is 16, 24 or 32 bytes in base64; 'fyrd keygen' creates one.",
+            "A key is 16, 24 or 32 bytes in base64. 'fyrd keys export' on a member prints an existing cluster's key; \
+             'fyrd keygen' creates one for a new cluster.",
         ),
     ];
 

@@ -303,7 +303,10 @@ fn validate_warns_of_a_script_that_its_user_cannot_run_and_names_a_working_fix()
         hosts.succeed(0, &format!("chgrp root /srv/h/user && chmod {mode} /srv/h/user"));
         let shown = validate(flag);
         let warning = shown.lines().find(|line| line.contains("this user cannot"));
-        let (_, fix) = warning.and_then(|line| line.split_once("; run: ")).expect(&shown);
+        let (_, advice) = warning.and_then(|line| line.split_once("; run: ")).expect(&shown);
+        let (fix, _) = advice
+            .split_once(" (if the agent runs with another group")
+            .expect(&shown);
 
         hosts.succeed(0, &format!("{fix} && runuser -u fyrd /srv/h/user"));
         assert!(!validate(flag).contains("this user cannot"), "{mode}");

@@ -137,7 +137,7 @@ fn a_failed_start_prints_its_cause_even_without_a_terminal() {
         ),
         (
             "{\"keyring_file\": \"/nonexistent/keyring\"}",
-            "Create the keyring file /nonexistent/keyring on the first host of the cluster",
+            "Create the keyring file /nonexistent/keyring with the cluster's key",
         ),
     ] {
         let path = directory.path().join("c.json");

@@ -135,7 +135,7 @@ fn the_journal_has_advice_after_a_failed_start() {
     for (flag, advice) in [
         (
             "-keyring-file=none",
-            "\n<3>    Create the keyring file none on the first host",
+            "\n<3>    Create the keyring file none with the cluster's key",
         ),
         (
             "-event-handler=usr:a=x",

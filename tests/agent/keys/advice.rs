@@ -31,6 +31,29 @@ fn only_an_agent_that_cannot_rejoin_says_so_at_its_start() {
 }
 
 #[test]
+fn a_host_without_storage_returns_with_the_flags_that_a_rotation_advises() {
+    let a = agent("a", KEY_32).start();
+    let mut b = agent("b", KEY_32).start();
+    b.cli(&["join", &a.address()]).success();
+    wait_all_alive(&[&a, &b]);
+
+    let warning = a.cli(&["keys", "rotate"]).stderr;
+    let key = a.cli(&["keys", "export"]).success();
+    let mut args = vec![format!("-encrypt={}", key.trim())];
+    for flag in warning.split([' ', ',']).filter(|word| word.starts_with('-')) {
+        args.push(flag.replace("PATH", "snapshot").replace("MEMBER", &a.address()));
+    }
+
+    // No member reconnects to a host that has left.
+    b.signal("INT");
+    b.wait_for_exit();
+    b.set_args(args);
+    b.restart();
+    wait_all_alive(&[&a, &b]);
+    assert!(!a.cli(&["keys", "rotate"]).stderr.contains("b will lose"));
+}
+
+#[test]
 fn every_way_to_join_with_an_old_key_gives_the_advice_once() {
     let [a, b] = ["a", "b"].map(|name| agent(name, KEY_32).start());
     let serfs_line = "No installed keys could decrypt the message";

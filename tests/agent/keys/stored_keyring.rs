@@ -68,10 +68,7 @@ fn the_configured_key_applies_again_only_if_both_keyring_copies_are_damaged() {
     assert_eq!(agent.log_count("delete"), 0, "that would lock the host out");
     let info = &agent.info()["encryption"];
     assert!(info["source"].starts_with("stored keyring"), "{info:?}");
-    assert!(
-        info["stored_keyring"].ends_with("delete state/.keyring-*"),
-        "{info:?}"
-    );
+    assert_eq!(info["stored_keyring"], "state/.keyring-*");
 
     fs::remove_file(agent.file(KEYRING_COPIES[0])).expect("a copy");
     until("the running agent writes it again", || {
@@ -176,7 +173,7 @@ fn a_start_without_a_key_names_the_likely_cause_and_keeps_the_stored_keyring() {
         agent.wait_for_log(hint);
     }
     assert!(!format!("{warning}{}", agent.log()).contains("secret-"));
-    assert!(!agent.log().contains("will be deleted"));
+    assert_eq!(agent.log_count("delete"), 0, "that would lock the host out");
 
     agent.write("a.json", &config);
     crash_and_restart(&mut agent);

@@ -107,8 +107,8 @@ fn check_state(source: &Source, service: &Unit, is_check: bool) -> Result<(), Pr
         .max();
     if Path::new(ETC).join(PATHS_FILE).exists() && modified(&Path::new(STATE).join("snapshot")) > serf_state {
         return Err(format!(
-            "this host is already migrated, and {STATE} is newer than Serf's files; to replace it anyway, \
-             delete {ETC}/{PATHS_FILE}"
+            "this host is already migrated, and {STATE} is newer than Serf's files; to replace it and its \
+             keys anyway, delete {ETC}/{PATHS_FILE}"
         )
         .into());
     }

@@ -60,7 +60,8 @@ fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
             Some(KeysAtRestart::NoStorage) => (
                 "no snapshot and no keyring file",
                 "Put the current key in the configuration ('fyrd keys export' shows it), and add \
-                 -snapshot=PATH -rejoin, so that the agent keeps future changes and rejoins after a restart.",
+                 -snapshot=PATH -rejoin -retry-join=MEMBER, so that the agent keeps future changes and rejoins \
+                 after a restart. MEMBER is another member's address.",
             ),
             Some(KeysAtRestart::Unsaved) => (
                 "the keyring cannot be written",

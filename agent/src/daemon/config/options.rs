@@ -127,7 +127,7 @@ options! {
         all members. Not compatible with Serf members."
         { flag: "replay-window", value_placeholder: "<duration>", min_duration: MIN_REPLAY_WINDOW }
     Secret encrypt_key: "Key that encrypts all traffic between members: 16, 24 or 32 bytes in base64.
-        Generate one with 'fyrd keygen'."
+        'fyrd keygen' generates one for a new cluster, and 'fyrd keys export' prints an existing cluster's."
         { flag: "encrypt", env_var_override: "FYRD_ENCRYPT_KEY", value_placeholder: "<key>" }
     Text label: "Cluster label, sent with every message. The agent drops messages with a different or
         missing label, which keeps clusters apart even if they share a key. Not compatible with Serf members."

@@ -18,7 +18,8 @@ use crate::unreadable;
 
 /// Reads the encryption key from a file, which keeps it out of the process list and the configuration.
 pub fn read_key_file(path: &str) -> Result<Secret, Problem> {
-    const EXPECTED_CONTENT: &str = "one key from 'fyrd keygen'";
+    const EXPECTED_CONTENT: &str =
+        "one key, from 'fyrd keys export' on a member, or from 'fyrd keygen' for a new cluster";
     let text = read_secret_file(path, "encryption key", EXPECTED_CONTENT)?;
     let entries = text.entries();
 
@@ -119,8 +120,8 @@ pub fn keyring_file_advice(path: &str) -> Option<String> {
     };
     match error.kind() {
         io::ErrorKind::NotFound => Some(format!(
-            "Create the keyring file {path} on the first host of the cluster, with 'fyrd keygen -out={path}'. Other \
-             hosts need a copy of that file, or the key from 'fyrd keys export' on a member."
+            "Create the keyring file {path} with the cluster's key, which 'fyrd keys export' prints on a \
+             member. For a new cluster, run 'fyrd keygen -out={path}' on one host."
         )),
         io::ErrorKind::PermissionDenied if cfg!(windows) => Some(format!(
             "Only the agent's account and administrators can read the keyring {path}. Use a console with \

@@ -15,12 +15,15 @@ pub fn world_readable_warning(path: &str) -> Option<String> {
     if file.mode() & OTHERS_READ == 0 {
         return None;
     }
-    let command = match group_needing_access(path, file.uid()) {
-        Some(group) => format!("chgrp {} {path} && chmod 640 {path}", group_name(group.as_raw())),
+    let advice = match group_needing_access(path, file.uid()) {
+        Some(group) => format!(
+            "chgrp {} {path} && chmod 640 {path} (if the agent runs with another group, use that one)",
+            group_name(group.as_raw())
+        ),
         None => format!("chmod 600 {path}"),
     };
     Some(format!(
-        "{path} contains secrets and is world-readable; run: {command}"
+        "{path} contains secrets and is world-readable; run: {advice}"
     ))
 }
 

@@ -112,8 +112,8 @@ impl Findings {
         } else {
             Some(
                 "gossip is not encrypted: anyone who can reach this host can join, read and forge \
-                 messages; create a key with 'fyrd keygen -out=FILE' and set encrypt_key_file or \
-                 keyring_file",
+                 messages; set encrypt_key_file or keyring_file ('fyrd keygen -out=FILE' creates the key for a \
+                 new cluster)",
             )
         });
 

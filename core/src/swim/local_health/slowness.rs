@@ -125,10 +125,11 @@ impl HostLag {
         let count = std::mem::take(&mut self.unlogged_pauses);
         let sum = std::mem::take(&mut self.unlogged_time);
         if count == 0 {
-            warn!(target: "memberlist", "The process stalled for {pause:?}; is this host overloaded?");
+            warn!(target: "memberlist", "The process stalled for {pause:?}; is this host overloaded, or was it \
+                suspended?");
         } else {
-            warn!(target: "memberlist", "The process stalled for {pause:?}; is this host overloaded? (other \
-                stalls since the last warning: {count}, {sum:?} in total)");
+            warn!(target: "memberlist", "The process stalled for {pause:?}; is this host overloaded, or was it \
+                suspended? (other stalls since the last warning: {count}, {sum:?} in total)");
         }
     }
 

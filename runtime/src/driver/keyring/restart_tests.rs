@@ -343,7 +343,7 @@ async fn a_manual_change_replaces_a_keyring_that_was_stored_under_another_key() 
 
     store.clone().save(ring(&[3]), ring(&[4]), true).await.unwrap();
     let status = store.status().await;
-    assert!(status.stored_keyring_note.unwrap().starts_with("to discard it"));
+    assert!(status.stored_keyring_note.unwrap().ends_with(".keyring-*"));
     assert!(status.source.starts_with("stored keyring, in place of"));
     assert_eq!(restart(directory.path(), 3).1, [key(4)]);
 }

@@ -52,7 +52,7 @@ pub struct KeyStore(Arc<Shared>);
 pub struct KeyStoreStatus {
     /// A description of where the keys in use were loaded from.
     pub source: String,
-    /// The state of the stored keyring, and how to discard it; `None` if there is none.
+    /// The path of the stored keyring, with the reason if it is not used; `None` if there is none.
     pub stored_keyring_note: Option<String>,
     /// Whether the next start will have the keys in use.
     pub at_restart: KeysAtRestart,
@@ -577,7 +577,7 @@ impl Shared {
             },
             stored_keyring_note: match &state.obsolete_reason {
                 Some(why) => Some(format!("{files} {why}; {DELETION_NOTICE}")),
-                None => is_stored.then(|| format!("to discard it, stop the agent and delete {files}")),
+                None => is_stored.then_some(files),
             },
             at_restart,
             restart_warning: warning,
@@ -601,7 +601,8 @@ impl Shared {
             let file = file.display();
             let mismatch = state.file_mismatch.as_ref()?;
             let warning = format!(
-                "The keyring file {file} {mismatch}. To rewrite it with the keys in use, run 'fyrd keys use {primary}'"
+                "The keyring file {file} {mismatch}. If that was not intended, rewrite it with the keys in \
+                 use: run 'fyrd keys use {primary}'"
             );
             return Some((KeysAtRestart::FileChanged, warning));
         }
@@ -616,12 +617,13 @@ impl Shared {
         let (at_restart, advice) = if is_reconfigured {
             (
                 KeysAtRestart::Reconfigured,
-                "Put the key in use into the configuration, then reload",
+                "Put the cluster's current key into the configuration, then reload",
             )
         } else {
             (
                 KeysAtRestart::NoStorage,
-                "Put the key in use into the configuration; with a snapshot, later key changes survive a restart",
+                "Put the cluster's current key into the configuration; with a snapshot, later key changes \
+                 survive a restart",
             )
         };
         let warning = format!(
@@ -650,9 +652,7 @@ fn restore(
         (None, Some(_)) => "the keyring file".to_owned(),
         (None, None) => {
             if stored.exists() {
-                let sign = format!(
-                    "the stored keyring {files} is not used; configure the key, or delete these files"
-                );
+                let sign = format!("the stored keyring {files} is not used; configure the key");
                 warn!(target: "agent", "{NO_KEY_WARNING}: {sign}");
                 state.missing_key_reasons.push(sign);
             }

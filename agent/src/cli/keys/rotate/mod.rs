@@ -136,8 +136,8 @@ async fn rotate_through_agent(
     Ok(())
 }
 
-/// Fails if the members have two keys and agree on which they installed last, which indicates an unfinished
-/// rotation. The error shows the command that finishes that rotation.
+/// Fails if the members have two keys and agree on which they installed last, which suggests an unfinished
+/// rotation. The error leaves the choice to the operator, because that key can also be a retired one.
 async fn fail_if_rotation_unfinished(
     client: &mut Client,
     survey: &Survey,
@@ -157,8 +157,8 @@ async fn fail_if_rotation_unfinished(
     }
     let flags = outcome::repeated_flags(options);
     let problem = format!(
-        "members have 2 keys, possibly from an unfinished rotation, and {new} is the new one. To finish, run 'fyrd \
-         keys rotate {new}{flags}'; or specify the key to keep"
+        "members have 2 keys, possibly from an unfinished rotation, and {new} was installed last. If it is \
+         the new key, finish with 'fyrd keys rotate {new}{flags}'; otherwise specify the key to keep"
     );
     Err(RotationError::Other(problem.into()))
 }

@@ -29,7 +29,7 @@ pub(super) enum RotationError {
         /// Describes which keys the members now have and use.
         cluster_state: String,
     },
-    /// An RPC request to the agent has failed. No member is locked out, because the old key is removed last.
+    /// An RPC request to the agent has failed.
     Client(ClientError),
     Other(Problem),
 }
@@ -57,14 +57,12 @@ impl RotationError {
         match self {
             RotationError::Client(error @ (ClientError::Closed | ClientError::Write(_))) => {
                 Failure::error(format!(
-                    "\nError rotating keys: the agent has stopped ({error}). No member is locked out, because the old key \
-                 is removed last.\nStart the agent, then {resume} on any member to resume."
+                    "\nError rotating keys: the agent has stopped ({error}).\n\
+                     Start the agent, then {resume} on any member to resume."
                 ))
             }
             RotationError::Other(problem) => Failure::Error(problem.about("\nError rotating keys")),
-            RotationError::Client(error) => Failure::error(format!(
-                "\nError rotating keys: {error}. No member is locked out, because the old key is removed last"
-            )),
+            RotationError::Client(error) => Failure::error(format!("\nError rotating keys: {error}")),
             RotationError::Unconfirmed {
                 rows,
                 is_refused: refused,

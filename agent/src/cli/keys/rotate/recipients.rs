@@ -372,7 +372,8 @@ fn exclusion_reason(name: &str, hosts: &HostsByName<'_>, exclusion: &Exclusion) 
         _ if exclusion.without.contains(name) => Some(NAMED_BY_WITHOUT.to_owned()),
         None => Some("its host key is not known".to_owned()),
         Some(host) if host_key_state(host) == "changed" => Some(format!(
-            "{}: if 'fyrd keys hosts' on {name} shows that fingerprint, run 'fyrd keys trust FINGERPRINT' here",
+            "{}: if 'fyrd keys hosts' on {name} shows the new fingerprint for 'this host', run \
+             'fyrd keys trust FINGERPRINT' here",
             host.remark
         )),
         Some(host) if host_key_state(host) != "trusted" => Some(host.remark.clone()),

@@ -143,7 +143,13 @@ fn unfinished_rotation_resumes_only_when_the_new_key_is_named() {
         agent.rotation_state.newest = newest.iter().copied().map(fingerprint).collect();
         let outcome = agent.run("rotate");
         assert_eq!(agent.changes, ["Start"]);
-        assert_eq!(outcome.stderr.contains("is the new one"), is_named, "{outcome:?}");
+        assert_eq!(
+            outcome
+                .stderr
+                .contains("was installed last. If it is the new key"),
+            is_named,
+            "{outcome:?}"
+        );
     }
     let mut agent = rotation_leader(&[K1, K2]);
     agent.rotation_state.newest.insert(fingerprint(K2));

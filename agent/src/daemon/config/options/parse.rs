@@ -128,11 +128,7 @@ impl Entry {
     /// The usual cause is an unset variable, or a secret that could not be fetched.
     pub fn reject_empty_key(&self, name: &str, text: &str) -> Result<(), Problem> {
         if ENCRYPTION_KEY_OPTIONS.contains(&self.key) && text.trim().is_empty() {
-            return Err(format!(
-                "{name} is empty, it must be {}; omit it to run without encryption",
-                self.value_placeholder
-            )
-            .into());
+            return Err(format!("{name} is empty, it must be {}", self.value_placeholder).into());
         }
         Ok(())
     }
