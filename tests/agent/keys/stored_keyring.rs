@@ -92,7 +92,7 @@ fn the_configured_key_applies_again_only_if_both_keyring_copies_are_damaged() {
 }
 
 #[test]
-fn a_new_configured_key_wins_but_the_stored_keyring_is_kept_until_a_join() {
+fn a_new_configured_key_wins_but_the_stored_keyring_is_kept_until_a_key_change() {
     let mut agent = builder("a", OLD).start();
     rotate(&agent, NEW);
     // Nothing is lost if the operator reverts a wrong key.
@@ -103,11 +103,36 @@ fn a_new_configured_key_wins_but_the_stored_keyring_is_kept_until_a_join() {
     }
     assert!(agent.info()["encryption"]["stored_keyring"].contains("is not used"));
 
-    let _member = builder("b", OTHER).join(&agent).start();
-    agent.wait_for_log("Deleted the unused stored keyring");
+    agent.cli(&["keys", "install", BY_HAND]).success();
+    assert_eq!(agent.info()["encryption"]["stored_keyring"], "state/.keyring-*");
     agent.write("key", OLD);
     crash_and_restart(&mut agent);
     assert_uses(&agent, OLD);
+}
+
+#[test]
+fn a_reverted_deploy_of_a_wrong_key_does_not_bring_back_a_removed_one() {
+    let mut agents = ["a", "b"].map(|name| builder(name, OLD).start());
+    let join = |[a, b]: &[Agent; 2]| {
+        b.cli(&["join", &a.address()]).success();
+        wait_all_alive(&[a, b]);
+    };
+    join(&agents);
+    rotate(&agents[0], NEW);
+
+    for (configured, used) in [(OTHER, OTHER), (OLD, NEW)] {
+        // A graceful leave outlasts the interval at which an agent deletes an obsolete keyring.
+        for agent in &mut agents {
+            agent.signal("INT");
+            agent.wait_for_exit();
+        }
+        for agent in &mut agents {
+            agent.write("key", configured);
+            agent.restart();
+            assert_uses(agent, used);
+        }
+        join(&agents);
+    }
 }
 
 #[test]

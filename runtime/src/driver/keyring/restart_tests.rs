@@ -302,7 +302,7 @@ async fn a_failed_write_to_the_snapshot_is_retried_soon() {
 
 /// The configured key may be a typing error, and then the stored keyring has the only copy of the right one.
 #[tokio::test]
-async fn an_undecryptable_stored_keyring_is_deleted_only_after_a_member_is_reached() {
+async fn a_keyring_that_was_stored_under_another_key_is_kept_after_a_member_is_reached() {
     let directory = tempfile::tempdir().unwrap();
     store_key(directory.path(), 2).await;
     let (store, keys) = restart(directory.path(), 3);
@@ -311,10 +311,41 @@ async fn an_undecryptable_stored_keyring_is_deleted_only_after_a_member_is_reach
     let reason = format!("stored under the key {}", key(1).fingerprint());
     assert!(store.join_hint().unwrap().contains(&reason));
     let status = store.status().await;
-    assert!(status.stored_keyring_note.unwrap().contains(&reason));
+    let note = status.stored_keyring_note.unwrap();
+    assert!(note.contains(&format!("{reason}; it is kept")), "{note}");
     assert_eq!(status.source, "configured key");
 
-    let files = StoredKeyring::in_directory(directory.path());
+    // The reload waits for any disk access that the first pass has begun.
+    let first_pass = async {
+        store.reload().await;
+    };
+    while_maintained(&store, |_| true, first_pass).await;
+    assert_eq!(restart(directory.path(), 1).1, [key(2)]);
+}
+
+#[tokio::test]
+async fn a_damaged_stored_keyring_is_deleted_only_after_a_member_is_reached() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join(".keyring-1"), "damaged").unwrap();
+
+    assert_deleted_after_contact(&with_snapshot(directory.path()), directory.path()).await;
+}
+
+#[tokio::test]
+async fn a_stored_keyring_beside_a_keyring_file_is_deleted_only_after_a_member_is_reached() {
+    let directory = tempfile::tempdir().unwrap();
+    store_key(directory.path(), 2).await;
+    let path = directory.path().join("keyring");
+    let store = KeyStore::open(&mut Some(ring(&[2])), Some(path), Some(directory.path())).unwrap();
+
+    assert_deleted_after_contact(&store, directory.path()).await;
+}
+
+async fn assert_deleted_after_contact(store: &KeyStore, directory: &Path) {
+    let note = store.status().await.stored_keyring_note.unwrap();
+    assert!(note.contains("it will be deleted"), "{note}");
+
+    let files = StoredKeyring::in_directory(directory);
     let started = Instant::now();
     let has_reached_peer = |pass| {
         if pass == 2 {
@@ -325,7 +356,7 @@ async fn an_undecryptable_stored_keyring_is_deleted_only_after_a_member_is_reach
     };
     let is_deleted = async || store.status().await.stored_keyring_note.is_none();
     while_maintained(
-        &store,
+        store,
         has_reached_peer,
         wait_until("the keyring is deleted", is_deleted),
     )

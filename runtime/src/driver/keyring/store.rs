@@ -10,6 +10,8 @@
 //! A step of a rotation that excludes a host is always applied, and its write is retried, so that a full disk
 //! cannot keep a stolen host in the cluster.
 
+mod unused;
+
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -26,6 +28,7 @@ use crate::blocking;
 use crate::go;
 use crate::members::report::KeysAtRestart;
 use crate::problem::Problem;
+use unused::Unused;
 
 /// How long a key change waits for the stored keyring to be written.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,8 +103,8 @@ struct State {
     has_write_failed: bool,
     /// True once a failed write or deletion has been logged.
     is_error_logged: bool,
-    /// Why the stored keyring that was found at the start is unusable. `None` once it is deleted or replaced.
-    obsolete_reason: Option<String>,
+    /// Why the stored keyring that was found at the start is not used. `None` once it is deleted or replaced.
+    unused: Option<Unused>,
     /// How the keyring file differs from the keys in use.
     file_mismatch: Option<String>,
     /// True if the last attempt to create a temporary file next to the keyring file has failed.
@@ -113,6 +116,10 @@ struct State {
 }
 
 impl State {
+    fn has_obsolete_keyring(&self) -> bool {
+        self.unused.as_ref().is_some_and(Unused::is_obsolete)
+    }
+
     fn record_keys(&mut self, ring: &Keyring) {
         let old = std::mem::replace(&mut self.keys, fingerprints(ring));
         let added = self.keys.iter().find(|key| !old.contains(key));
@@ -199,8 +206,8 @@ impl KeyStore {
     pub fn join_hint(&self) -> Option<String> {
         let files = self.0.stored.as_ref()?.pattern();
         let state = self.0.state();
-        if let Some(why) = &state.obsolete_reason {
-            return Some(format!("The stored keyring {files} {why}."));
+        if let Some(unused) = &state.unused {
+            return Some(format!("The stored keyring {}.", unused.describe(&files)));
         }
 
         let primary = *state.keys.first()?;
@@ -257,7 +264,7 @@ impl KeyStore {
             {
                 let content = key.encrypt(&new).map_err(|error| go::os_error(&error))?;
                 state.expected_file_content = Some(content);
-                state.obsolete_reason = None;
+                state.unused = None;
                 state.write_error = Some("the disk is not responding".to_owned());
             }
             state.record_keys(&new);
@@ -337,9 +344,9 @@ impl KeyStore {
         self.0.state().cannot_save_file
     }
 
-    /// Retries failed writes and repairs damaged copies until the node stops. Also deletes an unusable stored
-    /// keyring once the node has reached another member, which proves that its keys work. `has_reached_peer` returns
-    /// whether it has reached one, or `None` once the node has stopped.
+    /// Retries failed writes and repairs damaged copies until the node stops. Also deletes an obsolete stored
+    /// keyring once the node has reached another member. `has_reached_peer` returns whether it has reached one,
+    /// or `None` once the node has stopped.
     pub(in crate::driver) async fn maintain<F: Future<Output = Option<bool>>>(
         &self,
         has_reached_peer: impl Fn() -> F,
@@ -348,7 +355,7 @@ impl KeyStore {
             let (is_obsolete, is_stored, has_pending_keyring) = {
                 let state = self.0.state();
                 (
-                    state.obsolete_reason.is_some(),
+                    state.has_obsolete_keyring(),
                     state.expected_file_content.is_some(),
                     state.pending_keyring.is_some(),
                 )
@@ -440,7 +447,7 @@ impl Shared {
         state.record_keys(new);
         state.storage_key = Some(key);
         state.expected_file_content = Some(content);
-        state.obsolete_reason = None;
+        state.unused = None;
         state.write_error = None;
         if is_replaced && let Some(warning) = state.exposure_warning() {
             warn!(target: "agent", "{warning}");
@@ -531,7 +538,7 @@ impl Shared {
         let Some(stored) = &self.stored else {
             return;
         };
-        if self.state().obsolete_reason.is_none() {
+        if !self.state().has_obsolete_keyring() {
             return;
         }
 
@@ -540,7 +547,7 @@ impl Shared {
         let mut state = self.state();
         match result {
             Ok(()) => {
-                state.obsolete_reason = None;
+                state.unused = None;
                 info!(target: "agent", "Deleted the unused stored keyring {files}");
             }
             Err(error) if !state.is_error_logged => {
@@ -575,8 +582,8 @@ impl Shared {
                 }
                 (None, _) => "key changes since the start, in memory only".to_owned(),
             },
-            stored_keyring_note: match &state.obsolete_reason {
-                Some(why) => Some(format!("{files} {why}; {DELETION_NOTICE}")),
+            stored_keyring_note: match &state.unused {
+                Some(unused) => Some(unused.describe_with_retention(&files)),
                 None => is_stored.then_some(files),
             },
             at_restart,
@@ -660,7 +667,7 @@ fn restore(
         }
     };
 
-    let why = match stored.load(key).map_err(|error| error.to_string())? {
+    let unused = match stored.load(key).map_err(|error| error.to_string())? {
         Found::Nothing => return Ok(()),
         Found::Keys {
             ring: keys,
@@ -682,23 +689,17 @@ fn restore(
             state.expected_file_content = Some(content);
             return Ok(());
         }
-        Found::OtherKey(_) if key.is_none() => {
-            "is not used, because the keyring file takes precedence".to_owned()
-        }
-        Found::OtherKey(fingerprint) => {
-            format!("is not used, because it was stored under the key {fingerprint}")
-        }
-        _ => "is not used, because both copies are damaged".to_owned(),
+        Found::OtherKey(_) if key.is_none() => Unused::KeyringFile,
+        Found::OtherKey(fingerprint) => Unused::OtherKey(fingerprint),
+        _ => Unused::Damaged,
     };
 
-    warn!(target: "agent", "Using {instead}. The stored keyring {files} {why}; {DELETION_NOTICE}");
-    state.obsolete_reason = Some(why);
+    warn!(target: "agent", "Using {instead}. The stored keyring {}", unused.describe_with_retention(&files));
+    state.unused = Some(unused);
     Ok(())
 }
 
 const NO_KEY_WARNING: &str = "This agent runs without a key";
-
-const DELETION_NOTICE: &str = "it will be deleted once this agent has reached another member";
 
 fn unsaved_warning(files: impl std::fmt::Display, reason: &str) -> String {
     format!(
