@@ -152,12 +152,14 @@ fn sigint_leaves_and_sigterm_does_not_unless_configured() {
 }
 
 #[test]
-fn a_second_signal_cuts_a_leave_short() {
-    let mut agent = Agent::start(&[]);
-    agent.signal("INT");
-    agent.wait_for("Gracefully shutting down agent...");
-    agent.signal("INT");
-    assert_eq!(agent.wait_for_exit().0, Some(1));
+fn a_second_signal_cuts_a_leave_short_unless_it_is_sighup() {
+    for (signal, code) in [("INT", 1), ("TERM", 1), ("HUP", 0)] {
+        let mut agent = Agent::start(&[]);
+        agent.signal("INT");
+        agent.wait_for("requesting graceful leave");
+        agent.signal(signal);
+        assert_eq!(agent.wait_for_exit().0, Some(code), "{signal}");
+    }
 }
 
 #[test]

@@ -104,6 +104,22 @@ fn a_leave_stores_queued_jobs_and_the_restart_repeats_an_unfinished_one() {
 }
 
 #[test]
+fn a_second_signal_ends_the_wait_for_a_job_unless_it_is_sighup() {
+    run_in_parallel(&[("INT", false), ("HUP", true)], |&(signal, leaves)| {
+        let mut agent = builder("a", "yes", LONG_COALESCE_FLAGS).start();
+        agent.cli(&["event", "backup", "slow"]).success();
+        agent.signal("INT");
+        until("the job runs", || agent.lines("jobs") == ["slow"]);
+
+        agent.signal(signal);
+        let code = agent.wait_for_exit();
+        agent.write("go", "");
+        assert_eq!(code, Some(i32::from(!leaves)));
+        assert_eq!(agent.log().contains("requesting graceful leave"), leaves);
+    });
+}
+
+#[test]
 fn a_job_run_during_a_leave_keeps_handler_order_and_is_retried_on_failure() {
     let config = json!({"event_handlers": [
         "user=echo fetch >>runs",

@@ -163,7 +163,7 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdown
     tokio::select! {
         biased;
         () = handle_last_events => {}
-        _ = signals.next() => {}
+        () = signals.wait_for_stop(skip_reload) => {}
     }
 
     handlers.close().await;
@@ -172,13 +172,16 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdown
     info!(target: "agent", "shutdown complete");
 }
 
+/// A stopping agent ignores SIGHUP. Signals have no order, so it may have been sent before the stop signal.
+fn skip_reload() {}
+
 /// Waits for `handled`, at most for [`HANDLER_TIMEOUT`]. Returns false on timeout.
 async fn with_handler_timeout(handled: impl Future<Output = ()>) -> bool {
     tokio::time::timeout(HANDLER_TIMEOUT, handled).await.is_ok()
 }
 
-/// Leaves the cluster if the options ask for a leave at this signal. A second signal or the timeout aborts
-/// the leave. Returns the exit code, and whether the shutdown waits for running scripts.
+/// Leaves the cluster if the options ask for a leave at this signal. A second stop signal or the timeout
+/// aborts the leave. Returns the exit code, and whether the shutdown waits for running scripts.
 async fn handle_stop_signal(
     signal: Signal,
     running: &mut RunningAgent,
@@ -207,7 +210,7 @@ async fn handle_stop_signal(
     console.headline("Gracefully shutting down agent...");
     tokio::select! {
         () = handlers.wait_for_once_jobs() => {}
-        _ = running.signals.next() => return (EXIT_FAILURE, ScriptShutdownPolicy::Detach),
+        () = running.signals.wait_for_stop(skip_reload) => return (EXIT_FAILURE, ScriptShutdownPolicy::Detach),
     }
 
     let agent = running.agent.clone();
@@ -228,7 +231,7 @@ async fn handle_stop_signal(
 
     tokio::select! {
         () = left => (0, scripts),
-        _ = running.signals.next() => (EXIT_FAILURE, ScriptShutdownPolicy::Detach),
+        () = running.signals.wait_for_stop(skip_reload) => (EXIT_FAILURE, ScriptShutdownPolicy::Detach),
         () = tokio::time::sleep(LEAVE_TIMEOUT) => (EXIT_FAILURE, scripts),
     }
 }

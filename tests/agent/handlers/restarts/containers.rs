@@ -13,11 +13,11 @@ fn start_as_pid_1(leaves: bool) -> Agent {
 }
 
 /// Signals the first process of a container, and waits until it has begun its shutdown.
-fn stop_container(agent: &Agent, times: usize) {
+fn stop_container(agent: &Agent, signals: &[&str]) {
     let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", agent.pid()));
     let init = children.expect("the children").trim().parse().expect("one child");
-    for _ in 0..times {
-        signal(init, "TERM");
+    for name in signals {
+        signal(init, name);
         agent.wait_for_log("requesting serf shutdown");
     }
 }
@@ -27,7 +27,7 @@ fn stop_container(agent: &Agent, times: usize) {
 fn a_container_that_is_stopped_waits_for_its_running_handler_and_starts_no_other() {
     run_in_parallel(&[true, false], |&leaves| {
         let mut agent = start_as_pid_1(leaves);
-        stop_container(&agent, 1);
+        stop_container(&agent, &["TERM"]);
         // An agent outside a container would wait only 3 s.
         std::thread::sleep(Duration::from_secs(4));
         agent.assert_running();
@@ -49,11 +49,23 @@ fn a_container_that_is_stopped_waits_for_its_running_handler_and_starts_no_other
 
 #[test]
 #[ignore = "namespaces"]
+fn sighup_does_not_end_a_containers_wait_for_its_running_handler() {
+    let mut agent = start_as_pid_1(false);
+    stop_container(&agent, &["TERM", "HUP"]);
+
+    agent.write("go", "");
+    agent.wait_for_exit();
+    assert_eq!(agent.log_count("is killed with the container"), 0);
+    assert_eq!(agent.read("runs"), "begun slow\ndone slow\n");
+}
+
+#[test]
+#[ignore = "namespaces"]
 fn a_second_signal_or_a_leave_stops_a_container_and_kills_its_running_handler() {
     run_in_parallel(&[true, false], |&by_signal| {
         let mut agent = start_as_pid_1(true);
         if by_signal {
-            stop_container(&agent, 2);
+            stop_container(&agent, &["TERM", "TERM"]);
         } else {
             agent.cli(&["leave"]).success();
         }
