@@ -505,7 +505,10 @@ fn network(writer: &mut MetricWriter<'_>, statistics: &Statistics) -> fmt::Resul
         "packets_rejected",
         "Rejected UDP packets: malformed, with the wrong label, or not decryptable with any key",
         [
-            (&[("reason", "unreadable")][..], counters.datagrams_refused),
+            (
+                &[("reason", "unreadable")][..],
+                counters.datagrams_refused + counters.datagrams_mislabelled,
+            ),
             (&[("reason", "no_key")], counters.datagrams_undecryptable),
         ],
     )?;

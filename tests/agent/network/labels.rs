@@ -1,7 +1,9 @@
 //! Labels keep clusters apart even if they share keys and a network, and both sides log the mismatch.
 
+use std::net::UdpSocket;
+
 use crate::support::{
-    Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, run_in_parallel, wait_all_alive,
+    Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, http, run_in_parallel, until, wait_all_alive,
     wait_for_statuses,
 };
 
@@ -127,6 +129,24 @@ fn a_member_that_restarts_with_another_label_is_rejected() {
         stays.restart();
         wait_all_alive(&[&stays, &moves]);
     });
+}
+
+#[test]
+fn the_metric_of_rejected_packets_counts_wrong_labels_and_malformed_packets_once_each() {
+    let agent = builder("a", None, "").arg("-http-addr=unix:http.sock").start();
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let malformed = b"\x00\xc1".as_slice();
+    let labelled = b"\xf4\x04blue\x00".as_slice();
+    for packet in [malformed, labelled, labelled] {
+        socket.send_to(packet, agent.address()).unwrap();
+    }
+    until("the packets have arrived", || discarded(&agent, "packets") == 2);
+
+    let metrics = http::get(&agent, "/metrics").body;
+    for (reason, count) in [("unreadable", 3), ("no_key", 0)] {
+        let line = format!("fyrd_packets_rejected_total{{reason=\"{reason}\"}} {count}\n");
+        assert!(metrics.contains(&line), "{metrics}");
+    }
 }
 
 #[test]
