@@ -67,7 +67,7 @@ for package in "$out"/fyrd-*.rpm; do
         grep -qx "$file" <<<"$listed" || fail "$package has no $file"
     done
     # cargo-generate-rpm takes a path that names no file for the text of the script.
-    for script in post:POSTIN preun:PREUN postun:POSTUN posttrans:POSTTRANS; do
+    for script in pre:PREIN post:POSTIN preun:PREUN postun:POSTUN posttrans:POSTTRANS; do
         source=dist/rpm/${script%:*}.sh
         [ "$(rpm -qp --queryformat "%{${script#*:}}" "$package")" = "$(cat "$source")" ] || fail "$package lacks $source"
     done
@@ -106,6 +106,11 @@ cp tests/dist/host.sh "${debs[@]}" "$root/tmp/dist"
 names=("${debs[@]##*/}")
 tests/hosts.sh on "$hosts" 1 bash /tmp/dist/host.sh "${names[@]/#//tmp/dist/}" || fail "the package does not work on a host"
 tests/hosts.sh down "$hosts"
+
+for case in first_installation fixed_ids; do
+    in_layer "bash /tmp/dist/rpm.sh $case /tmp/dist/*.rpm" tests/dist/rpm.sh "$out"/fyrd-*."$(uname -m)".rpm ||
+        fail "the RPM fails the case $case"
+done
 
 # The package that other tests install is this one, made without cargo-deb.
 unpacked=$(mktemp -d)

@@ -193,8 +193,8 @@ fn the_rpm_scripts_exist() {
     let manifest = read("Cargo.toml");
     let script = Regex::new(r#"(?m)^\w+_script = "(.*)"$"#).expect("a pattern");
     let paths: Vec<_> = script.captures_iter(&manifest).collect();
-    assert_eq!(paths.len(), 4);
+    assert_eq!(paths.len(), 5);
     for path in paths {
-        assert!(read(&path[1]).contains("systemctl"), "{}", &path[1]);
+        assert!(read(&path[1]).contains("systemd"), "{}", &path[1]);
     }
 }
