@@ -16,7 +16,9 @@ pub fn unix_time() -> Time {
 
 /// Generates a nonce of twelve random bytes from the operating system. A generator inside this process would
 /// be duplicated when a virtual machine is cloned or a process image is restored twice, and both copies would
-/// then encrypt with the same nonces. The kernel reseeds its own generator in these cases.
+/// then encrypt with the same nonces. The kernel's generator is no part of a process image. In a virtual
+/// machine that is cloned or reverted with its memory, it repeats too, unless a generation ID device makes
+/// the kernel reseed it (docs/limitations.md#a-vm-is-reverted-with-its-memory).
 pub(super) fn system_nonce() -> NonceResult {
     let mut nonce = Nonce::default();
     SysRng

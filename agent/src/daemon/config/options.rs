@@ -223,7 +223,8 @@ options! {
         to rejoin the cluster and to avoid replaying old events. After a graceful leave, as with Ctrl-C, it
         rejoins only with -rejoin."
         { flag: "snapshot", value_placeholder: "<path>" }
-    Switch rejoin_after_leave: "Rejoin the cluster from the snapshot even after a graceful leave."
+    Switch rejoin_after_leave: "Rejoin the cluster from the snapshot and catch up on events, even after a
+        graceful leave."
         { flag: "rejoin" }
     Choice enable_compression: "Do not compress messages to other members."
         { flag: "disable-compression", key_help: "Compress messages to other members." }
