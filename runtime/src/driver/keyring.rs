@@ -236,7 +236,7 @@ impl Driver {
 
 /// The error for a local key change on an agent that cannot save it, so that a restart would undo it.
 const NO_STORAGE_ERROR: &str = "-here requires a snapshot or a keyring file, and this agent has neither: configure \
-    the new key and restart the agent instead, with -replay if it has missed events";
+    the new key and restart the agent instead";
 
 fn describe_keys(ring: Option<&Keyring>) -> LocalKeysResult {
     let ring =

@@ -21,7 +21,7 @@ const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key
 
 const RESTORE_WITH_KEY_ADVICE: &str = "run 'fyrd keys export' on a host that took part in the rotation. On the \
      member, with its agent running, pipe that key to 'fyrd keys install -here', then run 'fyrd keys use -here' \
-     and 'fyrd keys remove -here'. Serf needs a restart with the key and -replay instead.";
+     and 'fyrd keys remove -here'. Serf needs a restart with the key instead.";
 
 /// Warns on stderr about the members that have left, except those in `reported`. Adds the new names to
 /// `reported`.

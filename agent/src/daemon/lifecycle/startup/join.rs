@@ -21,8 +21,8 @@ const RETRY_JOIN_ADVICE: &str = "With -retry-join instead of -join (retry_join i
 
 /// The advice about a different key for an agent that exits, and so cannot take key commands.
 const CONFIGURE_KEY_ADVICE: &str = "If the key was rotated, get the current key with 'fyrd keys export' on a host \
-    that took part in the rotation, and configure it. If this host is returning to its cluster, add -replay for \
-    one start, so that it gets the events that it missed.";
+    that took part in the rotation, and configure it. If this host has a snapshot and is returning to its \
+    cluster, add -replay for one start, so that it gets the events that it missed.";
 
 /// Joins the members of `start_join`. Returns `None` if the start continues. Otherwise returns the join's
 /// error, or the exit code after a signal.
