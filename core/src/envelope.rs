@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use fyrd_keys::{Fingerprint, HEADROOM, Keyring, NONCE_LEN, OpenError, PeerKeys};
+use fyrd_keys::{Fingerprint, HEADROOM, Key, Keyring, NONCE_LEN, OpenError, PeerKeys};
 
 use crate::wire::{self, DecodeError, STREAM_MESSAGE_MAX, StreamDecoder, StreamMessage};
 
@@ -202,6 +202,14 @@ impl Envelope {
     pub fn set_time(&mut self, now: Time) {
         if let Some(window) = &mut self.window {
             window.set_time(now);
+        }
+    }
+
+    /// An envelope with the same label and replay window, whose keyring has only this key.
+    pub(crate) fn with_only_key(&self, key: Key) -> Envelope {
+        Envelope {
+            window: self.window,
+            ..Envelope::new(Some(Keyring::new(key)), self.label.clone(), self.compress)
         }
     }
 

@@ -23,6 +23,7 @@ mod host_keys;
 mod input;
 mod keys;
 mod leave;
+mod lockout;
 mod outgoing;
 mod own_tags;
 mod preformed;

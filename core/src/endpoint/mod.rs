@@ -21,6 +21,7 @@
 mod config;
 mod datagrams;
 mod frames;
+mod key_probe;
 mod keys;
 mod ping;
 mod ping_report;
@@ -46,6 +47,7 @@ use crate::serf::{Command, NoAnswer, Outgoing, QueryKey, host_keys};
 use crate::swim::measures::SwimMeasures;
 use crate::time::Time;
 use crate::wire::Scratch;
+use key_probe::KeyProber;
 use keys::KeyManagement;
 use ping::Pings;
 use tunnels::Tunnels;
@@ -53,6 +55,8 @@ use tunnels::Tunnels;
 pub use config::{Addresses, Config, ConfigError, NatMode};
 pub use ping_report::{PingError, PingId, PingReport, PingTarget, Route, TcpResult};
 pub use streams::Framing;
+#[doc(hidden)]
+pub use types::KeyProbeReport;
 pub use types::{Counters, Link, LinkEvent, Output, Rejection, TunnelId};
 
 /// A member of a cluster, without I/O. The [module](self) describes how to drive it.
@@ -69,6 +73,7 @@ pub struct Endpoint {
     /// Outputs that the endpoint has produced itself. They are polled before those of the node.
     queue: Outbox<Queued>,
     pings: Pings,
+    key_prober: KeyProber,
     /// The inbound streams since the last poll. Those that the node neither replies to nor keeps open are
     /// closed.
     unanswered_streams: Vec<StreamId>,
@@ -113,6 +118,7 @@ impl Endpoint {
             recovery: Default::default(),
             queue: Outbox::default(),
             pings: Pings::default(),
+            key_prober: KeyProber::default(),
             unanswered_streams: Vec::new(),
             guest_ports: BTreeSet::new(),
             guest_ports_version: 0,
@@ -152,6 +158,14 @@ impl Endpoint {
     /// Starts a command. Its result comes as an [`Effect::Answer`](crate::node::Effect::Answer) with the same `id`.
     pub fn handle_command(&mut self, now: Time, id: CommandId, command: Command) {
         self.handle_input(now, Input::Command { id, command });
+    }
+
+    /// Joins a host after a lock-out, now that this member has the cluster's key. It is answered like a
+    /// [`Command::Join`], but neither skips the events that the member has missed, nor replays older ones.
+    #[doc(hidden)]
+    pub fn join_after_lockout(&mut self, now: Time, id: CommandId, host: SocketAddr) {
+        self.now = now;
+        self.node.join_after_lockout(now, id, host);
     }
 
     /// Reports that all handlers of a query have finished; see [`Node::finish_query`].
@@ -242,6 +256,7 @@ impl Endpoint {
             self.node.next_deadline(),
             self.tunnels.deadlines.next(),
             self.pings.next_deadline(),
+            self.key_prober.next_deadline(),
             self.keys.as_deref().and_then(KeyManagement::next_deadline),
         ];
         deadlines.into_iter().flatten().min()

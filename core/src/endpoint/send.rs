@@ -83,7 +83,7 @@ impl Endpoint {
     }
 
     /// Queues the outputs that follow from state changes: tunnels and ports to open or close, key management,
-    /// finished pings, and route lookups.
+    /// key probes, finished pings, and route lookups.
     fn queue_state_changes(&mut self, random: &mut dyn FnMut() -> NonceResult) {
         let queue = &mut self.queue;
         self.tunnels.sync_with_node(self.node.wanted_tunnels(), |output| {
@@ -91,6 +91,7 @@ impl Endpoint {
         });
         self.sync_guest_ports();
         self.run_key_management(random);
+        self.continue_key_probe(random);
 
         while let Some((id, report)) = self.pings.poll() {
             self.emit(Output::Pinged { id, report });

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use super::key_probe::KeyProber;
 use super::ping::Pings;
 use super::recovery::TOKEN_FETCH_ID;
 use super::{Endpoint, Link, Output, Rejection};
@@ -123,6 +124,10 @@ impl Endpoint {
             return;
         }
         self.now = now;
+        if KeyProber::is_probe_exchange(id) {
+            self.handle_key_probe_reply(id, reply);
+            return;
+        }
         if id == TOKEN_FETCH_ID {
             self.finish_token_fetch(reply);
             return;

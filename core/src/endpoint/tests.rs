@@ -4,6 +4,7 @@
 
 mod guests;
 mod keys;
+mod lockout;
 mod network;
 mod pings;
 mod recovery;

@@ -124,6 +124,23 @@ pub enum Output {
     /// An output of the key management, such as a keyring to save or the progress of a rotation. Only an
     /// endpoint with [key management](super::Config::with_key_management) emits it.
     Keys(crate::rotation::Output),
+    /// The result of [`Endpoint::probe_key`](super::Endpoint::probe_key).
+    #[doc(hidden)]
+    KeyProbed(KeyProbeReport),
+}
+
+/// How the known hosts have answered a key probe.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyProbeReport {
+    /// The first host that has answered with the key.
+    pub found: Option<SocketAddr>,
+    /// The number of hosts that encrypt with another key.
+    pub other_key: usize,
+    /// The number of hosts that have sent no valid reply.
+    pub silent: usize,
+    /// The number of known hosts that were not pinged.
+    pub untried: usize,
 }
 
 /// A change of a socket or tunnel, for [`Endpoint::handle_link`](super::Endpoint::handle_link).

@@ -17,6 +17,7 @@
 //! [`seeds`] hold the rules. The driver resolves names and runs discovery.
 
 mod errors;
+mod lockout;
 mod refusals;
 mod seed_joins;
 mod seeds;
@@ -52,6 +53,8 @@ const REJOIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// recent events.
 const MAX_FAST_DIALS: usize = 8;
 
+const JOIN_AFTER_LEAVE_ERROR: &str = "Serf can't Join after Leave or Shutdown";
+
 /// The reason for a join.
 #[derive(Debug)]
 enum JoinPurpose {
@@ -61,6 +64,8 @@ enum JoinPurpose {
         /// The live or failed members that were listed at the targets' addresses.
         known_targets: Vec<Arc<str>>,
     },
+    /// A user has given this node the key of its own cluster.
+    AfterLockout(CommandId),
     /// An automatic join that [`Targets`] has scheduled.
     Dial(Dial),
     /// An attempt of `-retry-join`, with the resolved addresses of its seeds.
@@ -74,6 +79,8 @@ enum JoinPurpose {
 pub(super) struct Dialer {
     targets: Targets,
     seeds: SeedSchedule,
+    /// The addresses from the last look-up of the seeds.
+    resolved_seeds: Vec<SocketAddr>,
     refusals: Refusals,
     /// The joins in progress.
     joins: BTreeMap<JoinId, JoinPurpose>,
@@ -105,6 +112,7 @@ impl Dialer {
         Dialer {
             targets: Targets::new(reconnect_interval, seed),
             seeds: SeedSchedule::new(reconnect_interval, seed),
+            resolved_seeds: Vec::new(),
             refusals: Refusals::default(),
             joins: BTreeMap::new(),
             last_join_id: 0,
@@ -148,8 +156,7 @@ impl Dialer {
         ignore_old: bool,
     ) {
         if cx.is_leaving {
-            let reason = "Serf can't Join after Leave or Shutdown".to_owned();
-            cx.answer_command(id, Answer::Failed(reason));
+            cx.answer_command(id, Answer::Failed(JOIN_AFTER_LEAVE_ERROR.to_owned()));
             return;
         }
 
@@ -213,7 +220,7 @@ impl Dialer {
         }
 
         let by_user = match purpose {
-            Some(JoinPurpose::Command { id, .. }) => {
+            Some(JoinPurpose::Command { id, .. } | JoinPurpose::AfterLockout(id)) => {
                 self.key_may_explain_failed_join |=
                     errors.iter().any(|(_, failure)| failure.may_be_due_to_key());
                 let errors = errors.into_iter();

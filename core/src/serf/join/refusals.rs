@@ -29,8 +29,8 @@ const MAX_REFUSALS: usize = 64;
 /// What to do about a different key. Both sides see the same mismatch, so this does not say which has the old key.
 /// It avoids a restart, which loses the events that the host has sent meanwhile, and uses no shell's syntax.
 pub const OTHER_KEY_ADVICE: &str = "If the key was rotated, get the current key with 'fyrd keys export' on a \
-    host that took part in the rotation. On the host that lacks it, keep the agent running, pipe the key to \
-    'fyrd keys install -here', then run 'fyrd keys use -here' and 'fyrd keys remove -here'";
+    host that took part in the rotation. On the host that lacks it, keep the agent running, and pipe the key to \
+    'fyrd keys recover'";
 
 /// A node that answered this node but cannot be joined.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +60,10 @@ impl Refusals {
     /// The refusal with the lowest address, if there is any.
     pub fn first(&self) -> Option<&Refusal> {
         self.0.values().next().map(|(_, refusal)| refusal)
+    }
+
+    pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.0.keys().copied()
     }
 
     /// Updates the refusals from the result of an automatic join. A successful join clears the earlier ones.

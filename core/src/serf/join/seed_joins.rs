@@ -20,6 +20,7 @@ impl Dialer {
     /// Replaces the configured seeds.
     pub fn handle_seeds(&mut self, cx: &mut Context, members: &MemberList, seeds: Seeds) {
         self.seeds.set_seeds(cx.now, seeds);
+        self.resolved_seeds.clear();
         self.has_skipped_alias = false;
         // The next look-up drops the addresses of removed seeds. Without any seed there is no look-up, so
         // drop them now.
@@ -58,11 +59,9 @@ impl Dialer {
             }
         }
 
-        let mut found = looked_up
-            .iter()
-            .filter_map(|seed| seed.found.as_ref().ok())
-            .flatten();
-        self.is_seed |= found.any(|target| target.addr == me);
+        let found = looked_up.iter().filter_map(|seed| seed.found.as_ref().ok());
+        self.resolved_seeds = found.flatten().map(|target| target.addr).collect();
+        self.is_seed |= self.resolved_seeds.contains(&me);
 
         if self.seeds.pending_retry_join().is_some() {
             self.retry_join(cx, members, looked_up, is_own_socket);

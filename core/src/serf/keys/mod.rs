@@ -9,6 +9,7 @@ mod changes;
 pub mod host_keys;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +18,9 @@ pub use changes::MAX_OPEN_QUERIES;
 use super::Serf;
 use super::keyring::{KeyOp, KeyRestriction, KeyringResult, MissedPrimaryKeyChange};
 use super::responses::OpenQuery;
-use super::types::{KeyringId, NoAnswer, QueryKey};
+use super::types::{CommandId, KeyringId, NoAnswer, QueryKey};
 use crate::envelope::Mismatch;
+use crate::swim::delegate::Contact;
 use crate::time::Time;
 use crate::wire::rotation::Claim;
 
@@ -60,6 +62,20 @@ impl Serf {
     pub(crate) fn key_refused_by(&self) -> Option<&str> {
         let refusal = self.dialer.refusal()?;
         (refusal.mismatch == Mismatch::OtherKey).then_some(&refusal.name)
+    }
+
+    pub(crate) fn known_hosts(&mut self, preferred: Vec<SocketAddr>) -> Vec<Contact> {
+        self.dialer.known_hosts(&mut self.cx, &self.members, preferred)
+    }
+
+    pub(crate) fn join_after_lockout(&mut self, now: Time, id: CommandId, host: SocketAddr) {
+        self.cx.now = now;
+        self.dialer
+            .join_after_lockout(&mut self.cx, &self.members, id, host);
+    }
+
+    pub(crate) fn name_at(&self, addr: SocketAddr) -> Arc<str> {
+        self.members.name_at(addr)
     }
 
     pub(crate) fn missed_primary_key_change(&self) -> Option<MissedPrimaryKeyChange> {
