@@ -294,6 +294,7 @@ fn requests() -> Vec<Vec<u8>> {
             change: "use".to_owned(),
             ..OwnKeysRequest::default()
         }),
+        Request::RecoverKey(RecoverKeyRequest::default()),
         Request::Hosts(HostsRequest::default()),
         Request::Rotate(RotateRequest {
             action: RotateAction::Switch,

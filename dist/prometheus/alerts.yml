@@ -73,7 +73,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Agents of {{ $labels.job }} encrypt with different keys
-          description: A key rotation is unfinished. List the keys with `fyrd keys list`, then run `fyrd keys rotate KEY` with the key to keep.
+          description: If a host has missed a rotation, run `fyrd keys export` on a host that took part in the rotation, and pipe the key to `fyrd keys recover` on the host that lacks it. Otherwise a rotation is unfinished. List the keys with `fyrd keys list`, then run `fyrd keys rotate KEY` with the key to keep.
       - alert: FyrdEncryptionUnfinished
         expr: fyrd_encryption_step < 3
         for: 60m

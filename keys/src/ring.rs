@@ -355,9 +355,9 @@ pub enum RingError {
 pub enum HoldError {
     /// The keyring has the key already, and other members know it.
     #[error(
-        "key {0} is already in the keyring, so other members know it. To get the cluster's current key, run \
-         'fyrd keys export' on a host that took part in the rotation. To replace a stolen key, generate a new \
-         one with 'fyrd keygen'"
+        "key {0} is already in the keyring, so other members know it. If this host has missed a rotation, run \
+         'fyrd keys export' on a host that took part in the rotation, and pipe the key to 'fyrd keys recover'. To \
+         replace a stolen key, generate a new one with 'fyrd keygen'"
     )]
     Known(Fingerprint),
     /// The keyring already has [`MAX_KEYS`] keys.

@@ -10,6 +10,7 @@ pub mod driver;
 pub mod go;
 pub mod host_keys;
 pub mod instance;
+pub mod key_recovery;
 pub mod log_throttle;
 #[cfg(test)]
 mod logged;

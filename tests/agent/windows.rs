@@ -4,6 +4,7 @@
 
 mod backup;
 mod boot;
+mod locked_out;
 mod powershell;
 
 use std::path::{Path, PathBuf};

@@ -24,16 +24,27 @@ pub fn keys_here(agent: &Agent, args: &[&str]) -> CommandOutput {
 
 /// Pastes a token into `keys install -here`.
 pub fn install_token(agent: &Agent, token: &str) -> CommandOutput {
+    keys_with_input(agent, &["install", "-here"], token)
+}
+
+/// Pipes a key or a token to `keys recover`.
+pub fn recover(agent: &Agent, input: &str) -> CommandOutput {
+    keys_with_input(agent, &["recover"], input)
+}
+
+/// Runs a `keys` command that reads standard input.
+pub fn keys_with_input(agent: &Agent, args: &[&str], text: &str) -> CommandOutput {
     let port = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     let mut child = Command::new(Kind::Fyrd.program())
-        .args(["keys", "install", "-here", &port])
+        .args(["keys", &port])
+        .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .expect("the command");
     let mut input = child.stdin.take().expect("its input");
-    input.write_all(token.as_bytes()).expect("a reader");
+    input.write_all(text.as_bytes()).expect("a reader");
     drop(input);
     let output = child.wait_with_output().expect("its end");
     CommandOutput {

@@ -17,6 +17,7 @@ pub mod hosts;
 #[cfg(unix)]
 pub mod http;
 pub mod keys;
+pub mod lockout;
 pub mod network;
 pub mod once_jobs;
 pub mod port;

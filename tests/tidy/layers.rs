@@ -36,6 +36,7 @@ const ORDER: &[&str] = &[
     "fyrd_agent::go",
     "fyrd_sim",
     "fyrd_runtime::instance",
+    "fyrd_runtime::key_recovery",
     "fyrd_runtime::seeds",
     "fyrd_runtime::host_keys",
     "fyrd_runtime::driver",

@@ -584,7 +584,7 @@ mod tests {
             (&["agent", "-bnid=::1"], 1, "unknown flag -bnid; did you mean -bind?\n"),
             (&["query", "-timeout=5", "x"], 1, "invalid value \"5\" for flag -timeout: parse error\n"),
             (&["keys", "rotat"], 1, "unknown subcommand \"rotat\"; did you mean \"rotate\"?\n"),
-            (&["keys", "x"], 1, "unknown subcommand \"x\"; must be one of install, use, remove, list, export, rotate, hosts, trust, renew, token\n"),
+            (&["keys", "x"], 1, "unknown subcommand \"x\"; must be one of install, use, remove, list, export, recover, rotate, hosts, trust, renew, token\n"),
             (&["snapshot", "inspekt", "x"], 1, "unknown subcommand \"inspekt\"; did you mean \"inspect\"?\n"),
         ];
 

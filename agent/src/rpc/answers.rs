@@ -248,6 +248,16 @@ pub struct HandlerReport {
     pub only: String,
 }
 
+/// The answer to `recover-key`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct RecoverKeyResponse {
+    /// The name or address of the host that the agent has joined; empty if the request was forced.
+    pub joined: String,
+    /// False if the key was already in use, so that the keyring is unchanged.
+    pub replaced: bool,
+}
+
 /// The answer to `own-keys`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]

@@ -347,6 +347,14 @@ impl Client {
         Ok(answer.keys)
     }
 
+    /// Gives a locked-out agent the cluster's key, and waits until it has rejoined.
+    pub async fn recover_key(
+        &mut self,
+        request: RecoverKeyRequest,
+    ) -> Result<RecoverKeyResponse, ClientError> {
+        self.fetch_extension(&Request::RecoverKey(request)).await
+    }
+
     /// Lists the host keys, after the changes that the request asks for.
     pub async fn hosts(&mut self, request: HostsRequest) -> Result<HostsResponse, ClientError> {
         self.fetch_extension(&Request::Hosts(request)).await
@@ -472,6 +480,7 @@ impl Client {
             | Request::ForceLeave(_)
             | Request::ForceLeaveFailed(_)
             | Request::Ping(_)
+            | Request::RecoverKey(_)
             | Request::Tags(_)
             | Request::RotateWithout(_) => None,
             // The agent first waits for the members.

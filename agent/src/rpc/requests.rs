@@ -157,6 +157,8 @@ requests! {
         "remove-key" => RemoveKey(KeyRequest),
         /// Changes or lists the keys of this agent alone. Serf's agent does not know this command.
         "own-keys" => OwnKeys(OwnKeysRequest),
+        /// Gives a locked-out agent the cluster's key, and makes it rejoin. Serf's agent does not know this command.
+        "recover-key" => RecoverKey(RecoverKeyRequest),
         /// Lists the keys of hosts, or trusts a new one. Serf's agent does not know this command.
         "hosts" => Hosts(HostsRequest),
         /// Starts, continues or follows a key rotation. Serf's agent does not know this command.
@@ -403,6 +405,22 @@ pub struct KeyRequest {
 impl fmt::Debug for KeyRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("KeyRequest { key: [hidden] }")
+    }
+}
+
+/// The body of `recover-key`.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct RecoverKeyRequest {
+    /// True to skip the checks and the join.
+    pub force: bool,
+    /// The cluster's current key. Hidden from Debug.
+    pub key: Zeroizing<String>,
+}
+
+impl fmt::Debug for RecoverKeyRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RecoverKeyRequest {{ force: {}, key: [hidden] }}", self.force)
     }
 }
 

@@ -53,6 +53,7 @@ pub const ENCRYPTION: &str = "encryption";
 pub const HELD_BACK: Stat = stat(ENCRYPTION, "held_back");
 pub const HOST_KEY: Stat = stat(ENCRYPTION, "host_key");
 pub const KEY_WARNING: Stat = stat(ENCRYPTION, "key_warning");
+pub const RESTART_WARNING: Stat = stat(ENCRYPTION, "restart_warning");
 pub const RESTARTING: Stat = stat(ENCRYPTION, "restarting");
 pub const KEY_REFUSED_BY: Stat = stat(ENCRYPTION, "key_refused_by");
 pub const MISSED_KEY: Stat = stat(ENCRYPTION, "missed_key");

@@ -1,13 +1,13 @@
 //! [`Handle`], through which the rest of the agent uses the driver, from any task or thread.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use fyrd_keys::{Cipher, Fingerprint, HostId, Keyring};
+use fyrd_keys::{Cipher, Fingerprint, HostId, Key, Keyring};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tracing::debug;
@@ -21,7 +21,7 @@ use crate::members::list_trust::{ListTrust, PeerSearch};
 use crate::members::probe_timing::ProbeTiming;
 use crate::members::report::Report;
 use crate::queue;
-use fyrd_core::endpoint::{PingError, PingReport, PingTarget};
+use fyrd_core::endpoint::{KeyProbeReport, PingError, PingReport, PingTarget};
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::node::Input;
 use fyrd_core::rotation::Change;
@@ -63,6 +63,7 @@ pub(super) struct QueuedUserEvent {
 pub(super) enum Request {
     Command(Command, oneshot::Sender<Answer>),
     Query(Command, oneshot::Sender<Answer>, QueryReplySender),
+    JoinAfterLockout(SocketAddr, oneshot::Sender<Answer>),
     DeclineQuery(QueryKey, NoAnswer, bool),
     Read(Box<dyn FnOnce(&Node) + Send>),
     Subscribe(queue::Sender<Arc<Event>>),
@@ -379,6 +380,21 @@ impl Handle {
         let (asker, answered) = oneshot::channel();
         self.send(Request::KeyManagement(KeyRequest::Change(change, asker)))
             .await?;
+        self.wait_for_response(answered).await
+    }
+
+    /// Looks for a known host that encrypts with this key. Returns `None` if another key is being tried.
+    pub async fn probe_key(&self, key: Key) -> Result<Option<KeyProbeReport>, Stopped> {
+        let (reply, report) = oneshot::channel();
+        self.send(Request::KeyManagement(KeyRequest::Probe(key, reply)))
+            .await?;
+        self.wait_for_response(report).await
+    }
+
+    /// Joins a host once this agent has the cluster's key again, without skipping or repeating events.
+    pub async fn join_after_lockout(&self, host: SocketAddr) -> Result<Answer, Stopped> {
+        let (answer, answered) = oneshot::channel();
+        self.send(Request::JoinAfterLockout(host, answer)).await?;
         self.wait_for_response(answered).await
     }
 

@@ -21,6 +21,7 @@ use super::{Driver, DriverConfig};
 use crate::clock;
 use crate::panics::supervise;
 use crate::problem::Problem;
+use fyrd_core::endpoint::KeyProbeReport;
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::rotation::{Change, Input, Job, JobId, Output, Plan, Progress, RotationId};
 
@@ -55,6 +56,7 @@ pub enum RotationUpdate {
 /// A key management request from a [`Handle`](super::Handle).
 pub(super) enum KeyRequest {
     Change(Option<Change>, oneshot::Sender<LocalKeysResult>),
+    Probe(Key, oneshot::Sender<Option<KeyProbeReport>>),
     Start(RotationId, Plan, Duration, mpsc::UnboundedSender<RotationUpdate>),
     SubscribeJobs(mpsc::Sender<(JobId, Job)>),
     Input(Input),
@@ -67,6 +69,8 @@ pub(super) struct KeyManagement {
     /// The reply channel of each operator change in progress, by its id.
     pending_replies: HashMap<u64, oneshot::Sender<LocalKeysResult>>,
     last_change_id: u64,
+    /// The reply channel of the key probe in progress.
+    probe_reply: Option<oneshot::Sender<Option<KeyProbeReport>>>,
     /// The update channel of each rotation that was started on this agent.
     rotations: HashMap<RotationId, mpsc::UnboundedSender<RotationUpdate>>,
     /// The channel to the task that owns the host's key pair, if it has subscribed.
@@ -93,6 +97,7 @@ impl KeyManagement {
             saving: None,
             pending_replies: HashMap::new(),
             last_change_id: 0,
+            probe_reply: None,
             rotations: HashMap::new(),
             jobs: None,
         })
@@ -128,6 +133,10 @@ impl Driver {
         let input = match request {
             KeyRequest::Change(change, reply) => {
                 self.change_local_keys(change, reply);
+                return;
+            }
+            KeyRequest::Probe(key, reply) => {
+                self.start_key_probe(key, reply);
                 return;
             }
             KeyRequest::SubscribeJobs(jobs) => {
@@ -209,6 +218,23 @@ impl Driver {
         }
     }
 
+    fn start_key_probe(&mut self, key: Key, reply: oneshot::Sender<Option<KeyProbeReport>>) {
+        if self.keys.probe_reply.is_some() {
+            let _ = reply.send(None);
+            return;
+        }
+        self.keys.probe_reply = Some(reply);
+        self.endpoint.probe_key(clock::now(), key);
+        self.execute_pending_outputs();
+    }
+
+    pub(super) fn finish_key_probe(&mut self, report: KeyProbeReport) {
+        if let Some(reply) = self.keys.probe_reply.take() {
+            // An error means that the operator's client is gone.
+            let _ = reply.send(Some(report));
+        }
+    }
+
     /// Applies an operator's change to this agent's keyring, or only lists the keys if `change` is `None`.
     fn change_local_keys(&mut self, change: Option<Change>, reply: oneshot::Sender<LocalKeysResult>) {
         let keys = describe_keys(self.endpoint.keyring());
@@ -216,7 +242,8 @@ impl Driver {
             let _ = reply.send(keys);
             return;
         };
-        if !self.keys.store.can_save() {
+        // Any member without storage has a rotated key in memory only, so a returning host may too.
+        if !self.keys.store.can_save() && !matches!(change, Change::Replace(_)) {
             let _ = reply.send(keys.and(Err(NO_STORAGE_ERROR.to_owned())));
             return;
         }
@@ -235,8 +262,9 @@ impl Driver {
 }
 
 /// The error for a local key change on an agent that cannot save it, so that a restart would undo it.
-const NO_STORAGE_ERROR: &str = "-here requires a snapshot or a keyring file, and this agent has neither: configure \
-    the new key and restart the agent instead";
+const NO_STORAGE_ERROR: &str = "-here requires a snapshot or a keyring file, and this agent has neither. If it \
+    has missed a rotation, pipe the key to 'fyrd keys recover'. To replace a stolen key, configure the new key and \
+    restart the agent";
 
 fn describe_keys(ring: Option<&Keyring>) -> LocalKeysResult {
     let ring =
@@ -421,7 +449,7 @@ mod tests {
     async fn an_agent_without_storage_refuses_a_manual_key_change() {
         let agent = start_agent(Some(ring(&[K1])), None).await;
         let changed = agent
-            .change_or_list_local_keys(Some(Change::Replace(key(K2))))
+            .change_or_list_local_keys(Some(Change::Install(key(K2))))
             .await;
         assert_eq!(changed.unwrap().unwrap_err(), NO_STORAGE_ERROR);
         assert_eq!(list_keys(&agent).await, (1, vec![K1.to_owned()]));

@@ -489,6 +489,12 @@ impl Driver {
         match request {
             Request::Command(command, answer) => self.submit_command(command, answer, None),
             Request::Query(query, answer, reply) => self.submit_command(query, answer, Some(reply)),
+            Request::JoinAfterLockout(host, answer) => {
+                if let Some(id) = self.pending_calls.add_command(answer, None) {
+                    self.endpoint.join_after_lockout(clock::now(), id, host);
+                    self.execute_pending_outputs();
+                }
+            }
             Request::DeclineQuery(query, reason, is_final) => {
                 self.endpoint.decline_query(clock::now(), query, reason, is_final);
                 self.execute_pending_outputs();

@@ -109,6 +109,7 @@ impl Driver {
                 .forward_query_reply(status.query, QueryReply::Status(status)),
             Output::HostKeys(event) => self.key_subscriber.send(super::KeyUpdate::Exchange(event)),
             Output::Keys(output) => self.execute_key_output(output),
+            Output::KeyProbed(report) => self.finish_key_probe(report),
             Output::Node(effect) => self.execute_effect(effect),
             other => unreachable!("the driver cannot carry out {other:?}"),
         }

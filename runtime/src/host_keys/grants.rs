@@ -16,10 +16,8 @@ use super::list::HostList;
 use super::statement::{Claim, Grant, Statement, StoredStatement};
 use super::trust::{Trust, TrustPolicy};
 use super::{HostKeys, recovery_token, unix_seconds};
-use crate::panics::isolate_task;
 use crate::problem::Problem;
 use fyrd_core::serf::host_keys::ticket;
-use fyrd_core::serf::{Command, JoinTarget};
 
 /// The maximum number of hosts in one grant, which has to fit into a datagram.
 const HOSTS_PER_GRANT: usize = 20;
@@ -136,14 +134,7 @@ impl HostKeys {
             }
         };
 
-        let targets = address.parse().ok().map(|addr| JoinTarget { name: None, addr });
-        let join = Command::Join {
-            targets: targets.into_iter().collect(),
-            ignore_old: true,
-        };
-        // Ignore the result, which is logged. Periodic reconnection would find the members too, only later.
-        let driver = self.driver.clone();
-        tokio::spawn(isolate_task("a join", async move { driver.command(join).await }));
+        recovery_token::join_issuer(&self.driver, &address);
     }
 }
 

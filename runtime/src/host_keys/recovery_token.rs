@@ -18,6 +18,7 @@ use super::list::{HostList, MAX_RETIRED_KEYS, is_fingerprint};
 use super::statement::{Claim, Statement};
 use super::trust::{Trust, TrustPolicy};
 use crate::driver::{Handle, KeySummary};
+use crate::panics::isolate_task;
 use crate::problem::Problem;
 use fyrd_core::rotation::Change;
 use fyrd_core::rotation::{Binding, Step};
@@ -222,6 +223,16 @@ pub async fn open(hosts: &HostKeys, driver: &Handle, mail: &str) -> Result<Strin
     open_and_install(hosts, driver, mail, Change::Replace).await
 }
 
+/// Starts to join the member at a token's address. If that fails, periodic reconnection finds the members later.
+pub fn join_issuer(driver: &Handle, address: &str) {
+    if let Ok(issuer) = address.parse() {
+        let driver = driver.clone();
+        tokio::spawn(isolate_task("a join", async move {
+            driver.join_after_lockout(issuer).await
+        }));
+    }
+}
+
 /// Like [`open`], for a token that was fetched automatically. It must not undo key changes made since the request.
 pub(super) async fn open_fetched(
     hosts: &HostKeys,
@@ -342,9 +353,8 @@ async fn install(
     Ok(content.address)
 }
 
-const NEW_TOKEN_ADVICE: &str = "Get a new token with 'fyrd keys token NAME' on a long-standing member, or install the \
-    key directly: 'fyrd keys export' on a host that took part in the rotation shows it. Pipe it to \
-    'fyrd keys install -here', then run 'fyrd keys use -here' and 'fyrd keys remove -here'";
+const NEW_TOKEN_ADVICE: &str = "Get a new token with 'fyrd keys token NAME' on a long-standing member, or get the \
+    key itself with 'fyrd keys export' on a host that took part in the rotation. Pipe either to 'fyrd keys recover'";
 
 #[cfg(test)]
 mod tests {

@@ -161,6 +161,12 @@ impl HostKeys {
         Arc::clone(&lock(&self.state).list)
     }
 
+    /// True if the known-hosts file lists this key as a primary key of this host, or will after its next update.
+    pub(crate) fn was_primary(&self, key: Fingerprint) -> bool {
+        let state = lock(&self.state);
+        state.list.primaries.contains(&key.to_string()) || state.unsaved.primaries.contains(&key)
+    }
+
     pub(super) fn listing(&self, list: &HostList, members: &Members, basis: TrustPolicy<'_>) -> Listing {
         let mut listing = ListingBuilder::new(list, members, (&self.name, self.own()), basis).listing();
         listing.problems.extend(lock(&self.state).file_errors.clone());

@@ -111,7 +111,12 @@ impl ListTrust {
 
     /// The reasons why this feature cannot rely on the list.
     pub fn reasons(&self, user: User) -> Vec<Reason> {
+        // A seed that refuses the key has answered, so the refusal alone explains why the node has no peer.
+        let is_refused = self
+            .blocking_states(user)
+            .any(|(_, reason)| matches!(reason, Reason::Refused(_) | Reason::MissedKeyChange(_)));
         self.blocking_states(user)
+            .filter(|(state, _)| !(is_refused && state.awaits_first_peer()))
             .map(|(_, reason)| reason.clone())
             .collect()
     }
@@ -288,6 +293,29 @@ mod tests {
         for stats in [stats(false, 1, 0), stats(false, 3, 0), stats(true, 3, 2)] {
             assert!(!has_synced_with_live_peer(&stats), "{stats:?}");
         }
+    }
+
+    #[test]
+    fn a_refusal_hides_the_text_about_seeds_but_their_state_still_blocks() {
+        let refusal = Reason::Refused(fyrd_core::serf::Refusal {
+            name: "a".into(),
+            mismatch: fyrd_core::envelope::Mismatch::OtherKey,
+        });
+        let trust = ListTrust {
+            states: vec![
+                (State::Joining, Reason::Other(NO_SEED_ANSWERED)),
+                (State::Isolated, refusal.clone()),
+            ],
+            is_starting_up: false,
+        };
+
+        assert_eq!(trust.warnings(User::Templates), [refusal.to_string()]);
+        assert!(!trust.allows(User::Resumed));
+        assert!(
+            trust
+                .blocking_states(User::Dns)
+                .any(|(state, _)| state.awaits_first_peer())
+        );
     }
 
     #[test]

@@ -27,6 +27,7 @@ const COMMANDS_WITH_BODY: &[&str] = &[
     "force-leave-failed",
     "members-long",
     "own-keys",
+    "recover-key",
     "hosts",
     "rotate",
     "rotate-without",

@@ -130,18 +130,20 @@ fn a_failed_start_after_a_rotation_mentions_keys_only_if_they_can_be_the_cause()
 }
 
 #[test]
-fn an_agent_that_cannot_start_or_store_keys_is_told_to_restart_with_replay() {
+fn replay_is_advised_only_for_a_host_with_a_snapshot() {
     let a = agent("a", KEY_32).start();
     let exit = agent("b", KEY_16)
         .join(&a)
         .try_start()
         .expect_err("a failed start");
-    for text in [exit.output, a.cli(&["keys", "use", "-here"]).stdout] {
-        assert!(
-            text.contains("-replay") && !text.contains("install -here"),
-            "{text}"
-        );
-    }
+    let advice = "If this host has a snapshot and is returning to its cluster, add -replay";
+    assert!(exit.output.contains(advice), "{}", exit.output);
+
+    let refusal = a.cli(&["keys", "use", "-here"]).stdout;
+    assert!(
+        refusal.contains("'fyrd keys recover'") && !refusal.contains("-replay"),
+        "{refusal}"
+    );
 }
 
 #[test]

@@ -5,7 +5,8 @@ use super::cluster::{Cluster, KEY_TIMEOUT};
 use super::findings::{Finding, Violation};
 use super::host::key;
 use super::model::keys::Ring;
-use crate::support::keys::install_token;
+use crate::support::CommandOutput;
+use crate::support::keys::recover;
 
 impl Cluster {
     /// Checks that each lockout is permitted, and then gives the hosts the newest key.
@@ -67,11 +68,9 @@ impl Cluster {
         } else if let Some(issuer) = self.token_issuer(host, number, rings) {
             let name = self.hosts[host].agent.name().to_owned();
             let token = self.cli(issuer, &["keys", "token", &name]).success();
-            self.install_here(host, "token", &token);
+            self.recover(host, "token", &token).success();
         } else {
-            self.install_here(host, "current.key", &key(number).to_text());
-            self.cli(host, &["keys", "use", "-here"]).success();
-            self.cli(host, &["keys", "remove", "-here"]).success();
+            self.recover_with_key(host, number, rings);
         }
 
         self.require(|cluster| {
@@ -96,7 +95,7 @@ impl Cluster {
         }
     }
 
-    /// Only every other host gets a recovery token, so that the rest test the `-here` commands with a keyring file.
+    /// Only every other host gets a recovery token, so that the rest test a plain key with a keyring file.
     fn token_issuer(&self, host: usize, number: usize, rings: &[(usize, Ring)]) -> Option<usize> {
         let knows_host_keys = |host| self.setup.has_keyring_files && !self.keys.is_exempt(host);
         if host % 2 == 1 || !knows_host_keys(host) {
@@ -108,12 +107,28 @@ impl Cluster {
             .map(|&(issuer, _)| issuer)
     }
 
-    /// Installs a key or a recovery token, which the journal shows as `file`.
-    fn install_here(&mut self, host: usize, file: &str, input: &str) {
+    /// A host that has no seeds and has lost its snapshot knows no member, and advises a join first.
+    fn recover_with_key(&mut self, host: usize, number: usize, rings: &[(usize, Ring)]) {
+        let text = key(number).to_text();
+        let mut output = self.recover(host, "current.key", &text);
+        if output.stdout.contains("Run 'fyrd join ADDRESS'") {
+            let (member, _) = rings
+                .iter()
+                .find(|(_, ring)| ring[0] == number)
+                .expect("a host that uses the key");
+            let address = self.hosts[*member].agent.address();
+            self.cli(host, &["join", &address]);
+            output = self.recover(host, "current.key", &text);
+        }
+        output.success();
+    }
+
+    /// Runs `keys recover` with a key or a recovery token, which the journal shows as `file`.
+    fn recover(&mut self, host: usize, file: &str, input: &str) -> CommandOutput {
         let host = &self.hosts[host];
         self.journal
-            .command(&host.label, format_args!("fyrd keys install -here <{file}"));
-        install_token(&host.agent, input).success();
+            .command(&host.label, format_args!("fyrd keys recover <{file}"));
+        recover(&host.agent, input)
     }
 }
 

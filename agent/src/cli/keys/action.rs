@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use super::definition::{define, general_flags, rotation_flags};
 use super::messages::{INSTALL_MESSAGES, LIST_MESSAGES, OperationMessages, REMOVE_MESSAGES, USE_MESSAGES};
 use super::rotate::{self, offline, without};
-use super::{here, hosts};
+use super::{here, hosts, recover};
 use crate::cli::flags::{self, Flags};
 use crate::cli::output::format::Format;
 use crate::cli::output::key_file;
@@ -32,6 +32,8 @@ pub(super) enum Action {
     Export {
         path: Option<String>,
     },
+    /// `recover`, with the key or the recovery token from standard input.
+    Recover(Zeroizing<String>),
     Rotate(rotate::Options),
     /// `rotate -without`: a rotation that locks out stolen hosts.
     RotateWithout(without::Options),
@@ -76,6 +78,9 @@ impl Action {
 
         let action = match serf {
             _ if is_export && is_here => return usage_error("-here cannot be used with 'export'."),
+            _ if is_here && subcommand(&words) == Some("recover") => {
+                return usage_error("'recover' always applies to the local agent only. Omit -here.");
+            }
             _ if locks_out && !is_rotation => return usage_error(WITHOUT_USAGE_ERROR),
             Some(_) if is_here => return usage_error(HERE_USAGE_ERROR),
             Some((operation, _)) if conflicts_with_subcommand(&words, &operation) => {
@@ -97,6 +102,7 @@ impl Action {
             Action::Change(KeyChange::Use | KeyChange::Remove, _) => &["force", "timeout"],
             Action::List { .. } => &["format", "print"],
             Action::Export { .. } => &["out"],
+            Action::Recover(_) => &["force"],
             Action::Rotate(_) => &["cipher", "print", "timeout", "old", "offline"],
             Action::RotateWithout(_) => &["cipher", "print", "timeout", "without", "since", "trust"],
             Action::HostKeys { .. } => &["format"],
@@ -150,6 +156,10 @@ impl Action {
             ("export", ..) => Ok(Action::Export {
                 path: key_file::path_from_flags(flags)?.map(str::to_owned),
             }),
+            // A key on the command line would be visible to other users of the host.
+            ("recover", ..) if words.len() > 1 => usage_error("recover reads the key from standard input."),
+            ("recover", ..) if is_json(flags)? => usage_error(FORMAT_USAGE_ERROR),
+            ("recover", ..) => recover::read_input().map(Action::Recover),
             _ if words.len() > 2 => usage_error("Too many command line arguments."),
             ("list", ..) => is_json(flags).map(|json| Action::List { json }),
             ("rotate", key, None) => rotate::Options::from_flags(flags, key).map(Action::Rotate),
@@ -216,7 +226,7 @@ fn usage_error<T>(text: &'static str) -> Result<T, Failure> {
 }
 
 const SUBCOMMANDS: &[&str] = &[
-    "install", "use", "remove", "list", "export", "rotate", "hosts", "trust", "renew", "token",
+    "install", "use", "remove", "list", "export", "recover", "rotate", "hosts", "trust", "renew", "token",
 ];
 
 const CONFLICTING_FORMS_ERROR: &str =

@@ -15,40 +15,37 @@ pub fn define() -> Command {
              list\tList the installed keys and how many members have each.\n\
              export\tPrint the cluster's current key, for a new host or one that missed a rotation. \
              Refuses if the members that answer use different primary keys.\n\
+             recover\tBring this host back after it has missed a key change. Reads the current key from standard \
+             input, checks that another host uses it, makes it the only key, and rejoins.\n\
              rotate\tReplace the current key: install a new key, use it, and remove the old one. Generates \
              the new key unless you supply one.\n\n\
              All keys in a keyring decrypt; the primary key encrypts. Keys are shown by fingerprint, and \
              you can refer to an installed key by its fingerprint. A change fails unless every live member \
              confirms it. It is safe to run a failed command again.\n\n\
-             Run 'rotate' on one host only: rotations that start at the same time can stop each other. A \
-             rotation waits for all members to confirm each step. If a member has failed, the rotation \
-             stops safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to \
-             two minutes for a member that has left, in case it is rebooting (see -timeout). If it does \
-             not return, they print a warning and continue, and the member is locked out unless it has the \
-             new key.\n\n\
+             Run 'rotate' on one host only: rotations that start at the same time can stop each other. If a \
+             member is down, a command may wait for it or stop; see docs/keys.md#rotation-problems.\n\n\
              An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
              'remove' and 'rotate' warn about members that would lose them.\n\n\
              Put the new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' \
              has succeeded. An agent that restarts with it earlier has only that key, and is isolated \
              until the others use it too.\n\n\
-             Each host also has its own key pair, the host key. Fyrd uses host keys to lock out a stolen \
+             Each host also has its own key pair, the host key. Fyrd uses host keys to exclude a stolen \
              host (-without) and to deliver a new key to hosts that were offline (-offline). Host keys \
              require an agent with -keyring-file. These subcommands manage them:\n\n\
              hosts\tList the known host keys, and check that 'rotate -without' would reach every live \
              host.\n\
-             trust\tAccept the new host key of a reinstalled host, or readmit a host that was locked out.\n\
+             trust\tAccept the new host key of a reinstalled host, or readmit a host that was excluded.\n\
              renew\tReplace this host's host key.\n\
-             token\tPrint a recovery token for a host that missed a rotation. Pass it to 'install -here' \
+             token\tPrint a recovery token for a host that missed a rotation. Pass it to 'recover' \
              on that host.\n\n\
-             With -here, a subcommand applies only to the local agent, so you can distribute a new key \
+             With -here, a subcommand applies only to the local agent, so you can replace a stolen key \
              over SSH instead of gossip. The agent needs a keyring file or a snapshot. Finish each step on \
              all hosts before you start the next:\n\n\
              install -here\tRead the new key from standard input. The key is 'held back' (hidden from \
              other members) until the last step.\n\
              use -here\tMake the new key the primary key.\n\
              remove -here\tRemove all other keys. To cancel the change instead, pass the new key's \
-             fingerprint.\n\n\
-             'install -here' also accepts a recovery token, and then performs all three steps at once.",
+             fingerprint.",
         )
         .after_help(
             "# Rotate the key in one command\n\
@@ -61,13 +58,15 @@ pub fn define() -> Command {
              fyrd keys remove OLD_FINGERPRINT\n\
              # Save the current key for a new host\n\
              fyrd keys export -out=cluster.key\n\
-             # Lock out a stolen host\n\
+             # Bring this host back after it has missed a rotation\n\
+             ssh alpha fyrd keys export | fyrd keys recover\n\
+             # Exclude a stolen host\n\
              fyrd keys rotate -without=laptop-7",
         )
         .override_usage(
             "keys [options]...\n\
              keys install|use|remove [options] key\n\
-             keys list|export [options]\n\
+             keys list|export|recover [options]\n\
              keys rotate [options] [key]\n\
              keys hosts|renew [options]\n\
              keys trust fingerprint\n\
@@ -83,7 +82,8 @@ pub(super) fn general_flags() -> [Arg; 6] {
     [
         flags::boolean(
             "force",
-            "With 'use' and 'remove': proceed even if members would be locked out.",
+            "With 'use' and 'remove': proceed even if members would be locked out. With 'recover': take the key \
+             without checking it, and do not join.",
         ),
         flags::string(
             "format",
@@ -104,11 +104,8 @@ pub(super) fn general_flags() -> [Arg; 6] {
         flags::duration(
             "timeout",
             "<duration>",
-            "How long to wait for members that are offline. 'rotate', 'use' and 'remove' wait for a member that \
-             has left, in case it is rebooting: by default for 2m (30s with -offline), counted from its leave or \
-             from this agent's start, whichever is later. 'use' and 'remove' treat a value above 2m as 2m. Each \
-             step of a rotation, or of cancelling one with 'remove', also waits this long for members that have \
-             failed or do not answer: by default for 30s.",
+            "With 'rotate', 'use' and 'remove': how long to wait for members that are offline. Defaults to 2m for \
+             a member that may be rebooting, and 30s for each step of a rotation.",
         ),
     ]
 }
@@ -136,19 +133,19 @@ pub(super) fn rotation_flags() -> [Arg; 6] {
         flags::list(
             "without",
             "<name>",
-            "Lock out this host, for example because it was stolen. It does not receive the new key. Can be \
+            "Exclude this host, for example because it was stolen. It does not receive the new key. Can be \
              repeated.",
         ),
         flags::string(
             "since",
             "<date>",
             "With -without: date of the theft, such as 2026-03-01. Hosts first seen on or after this date \
-             are also locked out. Defaults to a week ago.",
+             are also excluded. Defaults to a week ago.",
         ),
         flags::list(
             "trust",
             "<name>",
-            "With -without: give the new key to this host even if -since would lock it out. Can be repeated.",
+            "With -without: give the new key to this host even if -since would exclude it. Can be repeated.",
         ),
     ]
 }

@@ -77,11 +77,23 @@ fn warn_of_missing_answers(terminal: &mut Terminal<'_>, survey: &Survey) {
 
 /// The key with which all members that have answered encrypt.
 fn current_key(survey: &Survey) -> Result<&Key, ExportError> {
-    // Members that hold a key back do not say which key is their primary.
-    if let Some(held) = survey.held_back.first() {
-        return Err(ExportError::HeldBack(held.describe()));
-    }
+    // Members that hold a key back do not list it, and do not say which key is their primary.
+    let Some(held) = survey.held_back.first() else {
+        return primary_key(survey, 0);
+    };
 
+    // If all others use that key, its holders only have to catch up, which `keys recover` does with this export.
+    let holder_count = i64::try_from(held.holders.len()).unwrap_or(i64::MAX);
+    match primary_key(survey, holder_count) {
+        Ok(key) if survey.held_back.len() == 1 && key.fingerprint().to_string() == held.fingerprint => {
+            Ok(key)
+        }
+        _ => Err(ExportError::HeldBack(held.describe())),
+    }
+}
+
+/// The only primary key in the survey. All members but `excused_count` must list it.
+fn primary_key(survey: &Survey, excused_count: i64) -> Result<&Key, ExportError> {
     let primaries: Vec<_> = survey.keys.iter().filter(|key| key.primary_count > 0).collect();
     let current = match (primaries.as_slice(), survey.keys.as_slice()) {
         (&[only], _) | ([], [only]) => only,
@@ -92,7 +104,7 @@ fn current_key(survey: &Survey) -> Result<&Key, ExportError> {
     let key = current.key.as_ref().ok_or(ExportError::UnknownCipher)?;
 
     // Serf members before 0.9.4 report no primary key.
-    if survey.lacking_count(key) > 0 {
+    if survey.lacking_count(key) > excused_count {
         return Err(ExportError::DifferentPrimaries);
     }
     Ok(key)
@@ -199,6 +211,27 @@ mod tests {
         agent.keys = listing(&[]);
         assert_refused(agent, "no member has listed");
         assert_refused(MockAgent::new(), "several keys are installed");
+    }
+
+    #[test]
+    fn export_accepts_a_held_back_key_only_if_all_other_members_use_it() {
+        let [k1, k2] = [K1, K2].map(|key| fyrd_keys::Key::parse(key).unwrap().fingerprint());
+        let with_held_back = |fingerprints: String, members| {
+            let mut agent = cluster(&[(K2, 1)]);
+            agent.keys.keys.as_mut().unwrap()[1].1 = 1;
+            agent.keys.messages = [("b".to_owned(), format!("holds back {fingerprints}"))].into();
+            agent.keys.num_nodes = members;
+            agent.keys.num_resp = members;
+            agent
+        };
+
+        assert_eq!(
+            with_held_back(k2.to_string(), 2).run("export").stdout,
+            format!("{K2}\n")
+        );
+        assert_refused(with_held_back(k2.to_string(), 3), "* is held back on b");
+        assert_refused(with_held_back(k1.to_string(), 2), "* is held back on b");
+        assert_refused(with_held_back(format!("{k2} ffffffff"), 2), "* is held back on b");
     }
 
     #[test]

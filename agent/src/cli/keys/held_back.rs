@@ -62,8 +62,11 @@ pub(super) fn print_held_back_keys(terminal: &mut Terminal<'_>, held: &[HeldBack
     }
     if !held.is_empty() {
         terminal.help(
-            "A rotation with -without or -here is unfinished and blocks other key changes. Finish it, or \
-             cancel it.\n\
+            "A rotation with -without or -here is unfinished and blocks other key changes.\n\
+             To finish -without, run that command again.\n\
+             To finish -here, run 'fyrd keys use -here' on each of these hosts once all hosts have this key. Then, \
+             once all hosts use this key, run: fyrd keys remove -here\n\
+             Cancelling locks these hosts out, unless all hosts still have the old key.\n\
              To cancel -without, run on one of these hosts: fyrd keys remove FINGERPRINT\n\
              To cancel -here, run on each of them: fyrd keys remove -here FINGERPRINT\n",
         );

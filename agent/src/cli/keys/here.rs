@@ -1,6 +1,5 @@
 //! `keys install|use|remove|list -here`: changes the keys of the local agent only. This lets an operator give
-//! the cluster a new key that an attacker with the old key never sees, or bring back a host that has missed a
-//! rotation.
+//! the cluster a new key that an attacker with the old key never sees.
 //!
 //! `install -here` accepts a recovery token in place of a key.
 //!
@@ -28,13 +27,15 @@ const SUBCOMMANDS: &[&str] = &["install", "use", "remove", "list"];
 const ALREADY_DONE_MESSAGE: &str =
     "Nothing was changed: this host has already completed all three steps with this key.\n";
 
+const EMPTY_INPUT_ADVICE: &str = "run 'fyrd keys install -here <FILE' with the same key on all hosts";
+
 /// The maximum size of standard input. It allows for a pasted email with the recovery tokens of a few hundred
 /// hosts.
 const MAX_INPUT_BYTES: u64 = 128 << 10;
 
 /// Builds the request from the subcommand and its argument. `install` reads its key from standard input.
 pub(super) fn read_request(words: &[OsString]) -> Result<OwnKeysRequest, Failure> {
-    build_request(words, || read_key(std::io::stdin().lock()))
+    build_request(words, || read_key(std::io::stdin().lock(), EMPTY_INPUT_ADVICE))
 }
 
 pub(super) async fn run(
@@ -46,6 +47,10 @@ pub(super) async fn run(
         "install" => {
             "The key was installed on this host only. The next step is 'fyrd keys use -here'. If the key is new \
              to the cluster, first install it on all other hosts.\n"
+        }
+        "use" => {
+            "Other key changes stay blocked until the last step. Once all hosts use this key, finish with \
+             'fyrd keys remove -here'.\n"
         }
         "open" => "This host has the new key and will rejoin the cluster automatically.\n",
         _ => "",
@@ -114,7 +119,7 @@ fn build_request(
 
 /// Reads one key as `keygen` prints it or as an editor saves it. Input that contains a recovery token is
 /// returned unchanged.
-fn read_key(input: impl Read) -> Result<Zeroizing<String>, Problem> {
+pub(super) fn read_key(input: impl Read, advice_if_empty: &str) -> Result<Zeroizing<String>, Problem> {
     // Allocate for the largest input at once: a reallocation would leave a copy of the key in freed memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_INPUT_BYTES as usize + 1));
     let read = input.take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes);
@@ -136,10 +141,7 @@ fn read_key(input: impl Read) -> Result<Zeroizing<String>, Problem> {
                 Key::describe_invalid(key)
             ))
         }),
-        [] => Err(
-            "standard input is empty; run 'fyrd keys install -here <FILE' with the same key on all hosts"
-                .into(),
-        ),
+        [] => Err(format!("standard input is empty; {advice_if_empty}").into()),
         keys => Err(format!("standard input has {} lines; expected one key", keys.len()).into()),
     }
 }
@@ -162,7 +164,9 @@ mod tests {
 
     fn request_for(words: &[&str]) -> Result<OwnKeysRequest, Failure> {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-        build_request(&words, || read_key(format!("{KEY}\r\n").as_bytes()))
+        build_request(&words, || {
+            read_key(format!("{KEY}\r\n").as_bytes(), EMPTY_INPUT_ADVICE)
+        })
     }
 
     #[test]
@@ -193,7 +197,9 @@ mod tests {
             (&"A".repeat(200_000), "longer than 131072 bytes"),
             ("c2hvcnQ=", "key size"),
         ] {
-            let problem = read_key(input.as_bytes()).unwrap_err().to_string();
+            let problem = read_key(input.as_bytes(), EMPTY_INPUT_ADVICE)
+                .unwrap_err()
+                .to_string();
             assert!(problem.contains(why), "{input:.20}: {problem}");
         }
     }
@@ -202,7 +208,10 @@ mod tests {
     fn maximum_size_input_with_a_recovery_token_is_passed_on_unchanged() {
         let mut mail = "Hello,\n> BEGIN FYRD KEY\n> abc\n> END FYRD KEY\n".to_owned();
         mail.push_str(&" ".repeat(MAX_INPUT_BYTES as usize - mail.len()));
-        let request = build_request(&["install".into()], || read_key(mail.as_bytes())).unwrap();
+        let request = build_request(&["install".into()], || {
+            read_key(mail.as_bytes(), EMPTY_INPUT_ADVICE)
+        })
+        .unwrap();
         assert_eq!(request.change, "open");
         assert!(*request.key == mail);
     }
@@ -215,7 +224,7 @@ mod tests {
                 Err(std::io::ErrorKind::BrokenPipe.into())
             }
         }
-        assert!(read_key(KEY.as_bytes()).is_ok());
-        assert!(read_key(KEY.as_bytes().chain(Broken)).is_err());
+        assert!(read_key(KEY.as_bytes(), EMPTY_INPUT_ADVICE).is_ok());
+        assert!(read_key(KEY.as_bytes().chain(Broken), EMPTY_INPUT_ADVICE).is_err());
     }
 }

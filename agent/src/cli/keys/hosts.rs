@@ -116,8 +116,16 @@ pub(super) fn print_tokens(terminal: &mut Terminal<'_>, tokens: &BTreeMap<String
     if tokens.is_empty() {
         return;
     }
-    terminal
-        .line("==> On each host, pass its recovery token to 'fyrd keys install -here' on standard input:");
+
+    // The output on a pipe is a released interface.
+    let command = if terminal.is_screen() {
+        "recover"
+    } else {
+        "install -here"
+    };
+    terminal.line(format!(
+        "==> On each host, pass its recovery token to 'fyrd keys {command}' on standard input:"
+    ));
     for (name, token) in tokens {
         terminal.line(format!("\n{}:\n{token}", word(name)));
     }

@@ -121,7 +121,6 @@ pub(super) fn locked_out_message(verb: KeyChange, key: &Key) -> String {
     if verb != KeyChange::Use {
         return message;
     }
-    // `install -here` refuses a key that the host has already.
     format!(
         "{message}. If {} is the current key, this host has it already: pass -force instead",
         display_name(key)

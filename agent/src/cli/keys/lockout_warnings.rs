@@ -16,12 +16,11 @@ use crate::go::printable::word;
 use crate::rpc::client::Client;
 use crate::rpc::types::{KeyResponse, Member};
 
-const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key, run 'fyrd keys token NAME' here \
-     and pass the token to 'fyrd keys install -here' on that host. If it has no host key,";
+const RESTORE_ADVICE: &str = "To restore a member that missed the key, run 'fyrd keys export' on a host that took \
+     part in the rotation. On the member, with its agent running, pipe that key to 'fyrd keys recover'. Serf needs a \
+     restart with the key instead.";
 
-const RESTORE_WITH_KEY_ADVICE: &str = "run 'fyrd keys export' on a host that took part in the rotation. On the \
-     member, with its agent running, pipe that key to 'fyrd keys install -here', then run 'fyrd keys use -here' \
-     and 'fyrd keys remove -here'. Serf needs a restart with the key instead.";
+const TOKEN_ADVICE: &str = "A member with a host key also accepts the token from 'fyrd keys token NAME', which is safe to send by email.";
 
 /// Warns on stderr about the members that have left, except those in `reported`. Adds the new names to
 /// `reported`.
@@ -70,9 +69,9 @@ fn members_that_left(members: &[Member]) -> BTreeSet<String> {
 
 async fn restore_advice(client: &mut Client) -> String {
     if has_host_keys(client).await {
-        format!("{RESTORE_WITH_TOKEN_ADVICE} {RESTORE_WITH_KEY_ADVICE}")
+        format!("{RESTORE_ADVICE} {TOKEN_ADVICE}")
     } else {
-        format!("To restore a member that missed the key, {RESTORE_WITH_KEY_ADVICE}")
+        RESTORE_ADVICE.to_owned()
     }
 }
 

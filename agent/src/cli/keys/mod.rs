@@ -28,6 +28,7 @@ mod messages;
 mod missed_switch;
 mod names;
 mod progress;
+mod recover;
 mod rejoin_wait;
 mod request;
 mod rotate;
@@ -61,7 +62,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let client = &mut client;
-        if !matches!(action, Action::LocalKeyring(_)) {
+        if !matches!(action, Action::LocalKeyring(_) | Action::Recover(_)) {
             rpc::warn_if_list_incomplete(terminal, client).await;
         }
 
@@ -74,6 +75,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             Action::List { json: true } => list_as_json(terminal, client, flags.is_set("print")).await,
             Action::List { json: false } => list_as_text(terminal, client, flags.is_set("print")).await,
             Action::Export { path } => export::run(terminal, client, path.as_deref()).await,
+            Action::Recover(input) => recover::run(terminal, client, input, flags.is_set("force")).await,
             Action::Rotate(options) => rotate::rotate(terminal, client, &options).await,
             Action::RotateWithout(options) => rotate::without::rotate(terminal, client, &options).await,
             Action::HostKeys { request, json } => hosts::run(terminal, client, request, json).await,

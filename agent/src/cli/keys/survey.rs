@@ -78,7 +78,7 @@ pub(super) enum KeyLookupError {
     Ambiguous(String),
     #[error("no member has a key with fingerprint {0}")]
     NotInstalled(String),
-    #[error("{0}; to cancel the change, run 'fyrd keys remove FINGERPRINT' there")]
+    #[error("{0}; 'fyrd keys list' shows how to finish or cancel the change")]
     HeldBack(String),
     #[error(transparent)]
     InvalidKey(#[from] KeyError),

@@ -167,7 +167,7 @@ fn keyring_group(
             encryption_step_warning_for_keys(Some(keys)).map(str::to_owned),
         ),
         ("stored_keyring", status.stored_keyring_note),
-        ("restart_warning", status.restart_warning),
+        (stats::RESTART_WARNING.key, status.restart_warning),
         (stats::KEY_WARNING.key, status.security_warning),
         (stats::RESTARTING.key, restarting),
         (stats::HOST_KEY.key, host_key),

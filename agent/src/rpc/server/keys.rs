@@ -9,8 +9,9 @@ use zeroize::Zeroizing;
 use super::Backend;
 use super::outbox::Reply;
 use crate::rpc::types::{
-    HostsRequest, HostsResponse, KeyResponse, OwnKeyReport, OwnKeysRequest, OwnKeysResponse, RotateRequest,
-    RotateResponse, RotateWithoutRequest, RotateWithoutResponse, SecretCounts,
+    HostsRequest, HostsResponse, KeyResponse, OwnKeyReport, OwnKeysRequest, OwnKeysResponse,
+    RecoverKeyRequest, RecoverKeyResponse, RotateRequest, RotateResponse, RotateWithoutRequest,
+    RotateWithoutResponse, SecretCounts,
 };
 use fyrd_core::rotation::Change;
 use fyrd_core::serf::KeyReport;
@@ -81,6 +82,30 @@ pub(super) async fn change_own(
     };
     let keys = keys.into_iter().map(report).collect();
     reply.answer(&OwnKeysResponse { keys }).await
+}
+
+pub(super) async fn recover(
+    backend: &impl Backend,
+    reply: &Reply,
+    body: &RecoverKeyRequest,
+) -> Result<(), Problem> {
+    let recovered = match Key::parse(&body.key) {
+        Ok(key) => backend.recover_key(key, body.force).await,
+        Err(error) => Err(error.into()),
+    };
+    match recovered {
+        Ok(recovered) => {
+            let response = RecoverKeyResponse {
+                joined: recovered.joined.unwrap_or_default(),
+                replaced: recovered.is_replaced,
+            };
+            reply.answer(&response).await
+        }
+        Err(problem) => {
+            let nothing = RecoverKeyResponse::default();
+            reply.send(&problem.to_string(), Some(&nothing)).await
+        }
+    }
 }
 
 /// Returns the fingerprint for an argument that is either a key or a fingerprint.

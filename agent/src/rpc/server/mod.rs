@@ -42,8 +42,10 @@ use fyrd_core::rotation::Change;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{self, KeyReport, QueryKey, QueryParams, Tags};
 use fyrd_core::wire::WireCoordinate;
+use fyrd_keys::Key;
 use fyrd_runtime::driver::{LocalKey, QueryReplies};
 use fyrd_runtime::host_keys::lead::Rotation;
+use fyrd_runtime::key_recovery::Recovered;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
 
@@ -127,6 +129,8 @@ pub trait Backend: Clone + 'static {
     async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Problem>;
     /// Changes or lists the keys of this agent alone.
     async fn own_keys(&self, change: Option<Change>) -> Result<Vec<LocalKey>, Problem>;
+    /// Makes the cluster's current key the only key, and rejoins. `is_forced` skips the checks and the join.
+    async fn recover_key(&self, key: Key, is_forced: bool) -> Result<Recovered, Problem>;
     /// Lists the host keys, after the changes that the request asks for.
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem>;
     /// Takes the new key of a rotation from a recovery token, and makes it the only key. Returns the agent's keys.

@@ -56,6 +56,7 @@ pub(super) fn is_read_only(request: &Request) -> bool {
         | Request::Respond(_)
         | Request::InstallKey(_)
         | Request::OwnKeys(_)
+        | Request::RecoverKey(_)
         | Request::Hosts(_)
         | Request::Rotate(_)
         | Request::RotateWithout(_)

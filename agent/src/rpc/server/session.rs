@@ -64,6 +64,7 @@ pub(super) async fn deny(reply: &Reply, request: &Request, socket: &str) -> Resu
         | Request::Ping(_)
         | Request::InstallKey(_)
         | Request::OwnKeys(_)
+        | Request::RecoverKey(_)
         | Request::Hosts(_)
         | Request::Rotate(_)
         | Request::RotateWithout(_)
@@ -212,6 +213,7 @@ impl<B: Backend> Session<B> {
             Request::InstallKey(body) => keys::change(backend, reply, KeyOp::Install, &body.key).await?,
             Request::UseKey(body) => keys::change(backend, reply, KeyOp::Use, &body.key).await?,
             Request::RemoveKey(body) => keys::change(backend, reply, KeyOp::Remove, &body.key).await?,
+            Request::RecoverKey(body) => keys::recover(backend, reply, &body).await?,
             Request::OwnKeys(body) => keys::change_own(backend, reply, &body).await?,
             Request::Hosts(body) => keys::hosts(backend, reply, body).await?,
             Request::Rotate(body) => keys::rotate(backend, reply, &mut self.rotation, body).await?,

@@ -267,6 +267,10 @@ impl Backend for FakeAgent {
         Err("This agent has no local keyring".into())
     }
 
+    async fn recover_key(&self, _key: Key, _is_forced: bool) -> Result<Recovered, Problem> {
+        Err("This agent has no local keyring".into())
+    }
+
     async fn hosts(&self, _request: HostsRequest) -> Result<HostsResponse, Problem> {
         Err("This agent keeps no host keys".into())
     }

@@ -12,7 +12,7 @@ pub(super) enum LockedOutError {
     MissedSwitch(MissedPrimaryKeyChange),
     #[error(
         "this host already encrypts with key {0}, and other members refuse it: get the current key with \
-         'fyrd keys export' on a host that took part in the rotation"
+         'fyrd keys export' on a host that took part in the rotation, and pipe it to 'fyrd keys recover'"
     )]
     AlreadyPrimary(Fingerprint),
     #[error("key {0} is already installed here: if it is the cluster's current key, run 'fyrd keys use {0}'")]

@@ -70,6 +70,7 @@ pub struct KeyStoreStatus {
 #[derive(Default)]
 struct Shared {
     keyring_file: Option<PathBuf>,
+    primary_at_start: Option<Fingerprint>,
     /// The stored keyring's files in the snapshot directory, if there is a snapshot.
     stored: Option<StoredKeyring>,
     /// Reads the key from the configuration as it is now, which the next start would use.
@@ -184,6 +185,7 @@ impl KeyStore {
 
         Ok(KeyStore(Arc::new(Shared {
             keyring_file: file,
+            primary_at_start: state.keys.first().copied(),
             stored,
             state: Mutex::new(state),
             ..Shared::default()
@@ -193,6 +195,15 @@ impl KeyStore {
     /// True if the agent has a keyring file or a snapshot.
     pub(super) fn can_save(&self) -> bool {
         self.0.keyring_file.is_some() || self.0.stored.is_some()
+    }
+
+    /// True if the agent has started with this key, or has a key slot for it.
+    pub(crate) fn was_primary(&self, key: Fingerprint) -> bool {
+        let storage_key = &self.0.state().storage_key;
+        self.0.primary_at_start == Some(key)
+            || storage_key
+                .as_ref()
+                .is_some_and(|storage| storage.opens_with(key))
     }
 
     /// Logs and records a reason to suspect that this agent, which has no key, was meant to have one.
@@ -245,7 +256,7 @@ impl KeyStore {
             return saved.await?;
         }
 
-        if is_manual {
+        if is_manual && self.can_save() {
             return self
                 .run_blocking(move |shared| shared.store_or_fail(&old, &new))
                 .await?;
@@ -397,7 +408,7 @@ impl KeyStore {
             warn!(
                 target: "agent",
                 "The keyring could not be saved at shutdown: {reason}. The next start may lack the latest key \
-                 changes; if it cannot join, give it the cluster's current key"
+                 changes; if it cannot join, pipe the cluster's current key to 'fyrd keys recover'"
             );
         }
     }

@@ -28,7 +28,10 @@ use crate::rpc::types::{
 pub(super) use choice::Options;
 use choice::RotationKeys;
 use offline::OfflineMembers;
-use outcome::RotationError;
+use outcome::{Remedy, RotationError};
+
+const MISSED_ROTATION_ADVICE: &str = "If this host has missed a rotation, remove no member: pipe the current key to \
+    'fyrd keys recover' instead.\n";
 
 /// Runs the command.
 pub(super) async fn rotate(
@@ -48,14 +51,29 @@ pub(super) async fn rotate(
         Err(error) => Err(error.into()),
     };
     if let Err(stop) = result {
-        let suggests_offline = options.offline.is_none()
-            && matches!(stop, RotationError::Unconfirmed { .. })
-            && agent_state::has_host_keys(client).await;
-        return Err(stop.report(terminal, resume_command.as_deref(), suggests_offline));
+        let mut remedy = Remedy::Remove;
+        if matches!(stop, RotationError::Unconfirmed { .. }) {
+            remedy = choose_remedy(client, options).await;
+            // A host does not know of its lock-out before it has dialled a member, or if most hosts share it.
+            if remedy != Remedy::Recover && options.new.is_some() && resume_command.is_none() {
+                terminal.help(MISSED_ROTATION_ADVICE);
+            }
+        }
+        return Err(stop.report(terminal, resume_command.as_deref(), remedy));
     }
 
     unsaved::warn_if_not_persisted(terminal, client).await;
     Ok(())
+}
+
+async fn choose_remedy(client: &mut Client, options: &Options) -> Remedy {
+    if agent_state::is_locked_out(client).await {
+        Remedy::Recover
+    } else if options.offline.is_none() && agent_state::has_host_keys(client).await {
+        Remedy::RemoveOrRotateOffline
+    } else {
+        Remedy::Remove
+    }
 }
 
 /// Has the agent run the rotation, and prints its progress. Sets `resume_command` to the command line that

@@ -24,7 +24,7 @@ const MAX_FORMER_MEMBERS_SHOWN: usize = 50;
 /// The error if the agent has no host key.
 pub const NO_HOST_KEYS_ERROR: &str = "-offline needs host keys, and this agent has no keyring_file or cannot \
     write to that file's directory. Rotate without -offline: first start the failed members, or remove them with \
-    'fyrd force-leave NAME' and configure the new key on them later";
+    'fyrd force-leave NAME' and bring them back later with 'fyrd keys recover'";
 
 /// Reads the value of `-offline`; `None` if the flag is not given.
 pub fn duration_from_flags(flags: &Flags) -> Result<Option<Duration>, Failure> {

@@ -11,6 +11,7 @@ use crate::cli::keys::survey::display_name;
 use crate::cli::output::table;
 use crate::cli::{Failure, Terminal};
 use crate::rpc::client::ClientError;
+use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_runtime::problem::Problem;
 
 pub(super) const NOTHING_CHANGED: &str = "Nothing was changed.";
@@ -34,6 +35,16 @@ pub(super) enum RotationError {
     Other(Problem),
 }
 
+/// What to advise about members that have not answered, besides bringing them back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Remedy {
+    Remove,
+    RemoveOrRotateOffline,
+    /// This host may be locked out itself. Its missing members are then healthy, and a rotation without them would
+    /// give the key to any excluded host that it still reaches.
+    Recover,
+}
+
 impl From<ClientError> for RotationError {
     fn from(error: ClientError) -> RotationError {
         RotationError::Client(error)
@@ -42,12 +53,12 @@ impl From<ClientError> for RotationError {
 
 impl RotationError {
     /// Prints the unconfirmed members, and returns the command's error. `resume_command` continues the
-    /// rotation; without one, the same command does. With `suggests_offline`, the error may suggest `-offline`.
+    /// rotation; without one, the same command does.
     pub fn report(
         self,
         terminal: &mut Terminal<'_>,
         resume_command: Option<&str>,
-        suggests_offline: bool,
+        remedy: Remedy,
     ) -> Failure {
         let resume = match resume_command {
             Some(command) => format!("run '{} {command}'", terminal.program()),
@@ -73,7 +84,12 @@ impl RotationError {
                 terminal.line(table::columns(&rows));
                 let program = terminal.program();
                 let ping = if has_silent_member { PING_ADVICE } else { "" };
-                let remedy = if refused {
+                let advice = if remedy == Remedy::Recover {
+                    format!(
+                        "Other members refuse this host's key. {OTHER_KEY_ADVICE}.\n\
+                         If this host has the current key, bring the members above back"
+                    )
+                } else if refused {
                     "Fix the errors above".to_owned()
                 } else {
                     format!(
@@ -81,7 +97,9 @@ impl RotationError {
                          '{program} force-leave -failed-for=DURATION')"
                     )
                 };
-                let hint = if suggests_offline && rows.iter().any(|row| row.ends_with("|failed")) {
+                let hint = if remedy == Remedy::RemoveOrRotateOffline
+                    && rows.iter().any(|row| row.ends_with("|failed"))
+                {
                     "\nOr add -offline=DURATION to continue without the failed members. Those that \
                          return within that time fetch the new key."
                 } else {
@@ -90,7 +108,7 @@ impl RotationError {
                 Failure::error(format!(
                     "\nError rotating keys: {what}\n\
                      {state}\n\
-                     {ping}{remedy}, then {resume} to resume.{hint}"
+                     {ping}{advice}, then {resume} to resume.{hint}"
                 ))
             }
         }

@@ -58,8 +58,9 @@ pub async fn remove_if_held_back(
                 .to_owned()
         }
         StopCause::Refused => format!(
-            "some members refused. Finish the rotation instead or, if the key was installed with -here, run \
-             'fyrd keys remove -here {fingerprint}' on each host"
+            "some members refused. Finish the rotation instead. If the key was installed with -here, run \
+             'fyrd keys remove -here' on each host once all hosts use this key. To cancel that change while all \
+             hosts still have the old key, run 'fyrd keys remove -here {fingerprint}' on each host"
         ),
         StopCause::Rival => format!(
             "{}.\n{}",

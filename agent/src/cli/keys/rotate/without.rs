@@ -130,9 +130,9 @@ pub async fn rotate(
     }
     if !joined_meanwhile.is_empty() || plan.excluded.len() > options.selection.without.len() {
         terminal.help(
-            "To bring another host back, stop its agent, replace its configured key or its keyring file \
-             with the key that 'fyrd keys export' shows here, and start it again. If its host key is \
-             revoked, also run 'fyrd keys trust FINGERPRINT' here.\n",
+            "To bring another host back, keep its agent running, and pipe the key that 'fyrd keys export' shows \
+             here to 'fyrd keys recover' on that host. Serf needs a restart with the key instead. If its \
+             host key is revoked, also run 'fyrd keys trust FINGERPRINT' here.\n",
         );
     }
 

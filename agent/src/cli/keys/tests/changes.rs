@@ -54,7 +54,7 @@ fn key_change_warns_about_members_that_could_be_locked_out() {
          stderr: Warning: the new key cancels the pending grants of d. *
          request: use <K2>
          ==> Successfully changed primary key!
-         stderr: These members did not answer: c (left). They are locked out * 'fyrd keys token NAME' *
+         stderr: These members did not answer: c (left). They are locked out * 'fyrd keys recover'. * 'fyrd keys token NAME', *
          stderr: Warning: b will lose this change at the next restart: *",
         );
 
@@ -254,7 +254,7 @@ fn partial_key_change_explains_how_to_restore_the_unresponsive_member() {
          request: list
          request: use <K2>
          request: ping
-         stderr: These members did not answer: b. They are locked out * pipe that key to 'fyrd keys install -here', *
+         stderr: These members did not answer: b. They are locked out * pipe that key to 'fyrd keys recover'. *
          stderr: * 'fyrd ping NAME' first*
          error: Error changing primary key: not all members have confirmed",
     );
@@ -275,6 +275,9 @@ fn key_change_refused_by_a_member_shows_its_error_without_a_lockout_warning() {
          request: use <K2>
          K3 is held back on a
          stderr: A rotation with -without or -here is unfinished *
+         stderr: To finish -without, *
+         stderr: To finish -here, * once all hosts use this key, run: fyrd keys remove -here
+         stderr: Cancelling locks these hosts out, *
          stderr: To cancel -without, *: fyrd keys remove FINGERPRINT
          stderr: To cancel -here, *: fyrd keys remove -here FINGERPRINT
          failed: b disk full
@@ -412,7 +415,8 @@ fn key_change_with_the_here_flag_prints_the_local_keyring() {
     agent.run("use -here").transcript.assert_is(
         "request: use -here
          K2 aes encrypts held back
-         K1 aes decrypts",
+         K1 aes decrypts
+         stderr: * Once all hosts use this key, finish with 'fyrd keys remove -here'.",
     );
 
     agent.own_keys = vec![own_key(K2, false)];

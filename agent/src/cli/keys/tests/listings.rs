@@ -30,6 +30,9 @@ fn keys_list_shows_installed_keys_by_fingerprint() {
          K2 AES-128-GCM [2/2]
          K3 is held back on a
          stderr: A rotation with -without or -here is unfinished *
+         stderr: To finish -without, *
+         stderr: To finish -here, * once all hosts use this key, run: fyrd keys remove -here
+         stderr: Cancelling locks these hosts out, *
          stderr: To cancel -without, *: fyrd keys remove FINGERPRINT
          stderr: To cancel -here, *: fyrd keys remove -here FINGERPRINT
          b: truncated

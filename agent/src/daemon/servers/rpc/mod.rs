@@ -30,10 +30,12 @@ use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{Answer, Command, KeyReport, Member, PAST_DEADLINE, QueryKey, QueryParams, Tags};
 use fyrd_core::swim::measures::Tally;
 use fyrd_core::wire::WireCoordinate;
+use fyrd_keys::Key;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{LocalKey, QueryReplies, Stopped};
 use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::host_keys::recovery_token;
+use fyrd_runtime::key_recovery::{self, Recovered};
 use fyrd_runtime::members::sites::count_ready;
 use fyrd_runtime::panics::isolate_task;
 use fyrd_runtime::problem::Problem;
@@ -233,15 +235,27 @@ impl Backend for Agent {
         changed.map_err(|Stopped| SHUTDOWN_ERROR)?.map_err(Problem::from)
     }
 
+    async fn recover_key(&self, key: Key, is_forced: bool) -> Result<Recovered, Problem> {
+        encryption::require_full_encryption(&self.0.driver).await?;
+        let recovered =
+            key_recovery::recover(&self.0.driver, self.0.host_keys.as_deref(), key, is_forced).await;
+        recovered.map_err(|error| error.to_string().into())
+    }
+
     async fn redeem_recovery_token(&self, text: &str) -> Result<Vec<LocalKey>, Problem> {
         let hosts = host_keys::require(self, Purpose::Recovery)?;
         encryption::require_full_encryption(&self.0.driver).await?;
         let member = recovery_token::open(hosts, &self.0.driver, text).await?;
-        // Join at once, rather than wait for the next automatic attempt. The result is only logged.
-        let agent = self.clone();
-        spawn_local(isolate_task("a join", async move {
-            agent.join(vec![member], true).await
-        }));
+
+        // A replay brings the missed events even without `-rejoin`, but only a snapshot tells them from handled ones.
+        if self.0.snapshot.is_some() {
+            let agent = self.clone();
+            spawn_local(isolate_task("a join", async move {
+                agent.join(vec![member], true).await
+            }));
+        } else {
+            recovery_token::join_issuer(&self.0.driver, &member);
+        }
         self.own_keys(None).await
     }
 

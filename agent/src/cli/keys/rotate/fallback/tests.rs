@@ -254,7 +254,7 @@ async fn run_rotation(model: &mut MockCluster, timeout_ms: u64) -> (bool, String
         let mut client = Client::over(Box::new(ours), None).await.unwrap();
         let mut again = None;
         let result = rotate(&mut terminal, &mut client, &options, &mut again).await;
-        result.map_err(|stop| stop.report(&mut terminal, again.as_deref(), false))
+        result.map_err(|stop| stop.report(&mut terminal, again.as_deref(), outcome::Remedy::Remove))
     };
     let (result, ()) = tokio::join!(rotating, model.serve(theirs));
 
