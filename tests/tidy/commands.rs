@@ -9,7 +9,8 @@ const INTRODUCTION: &str = "\
 
 <!-- Generated from agent/src/cli. To update: FYRD_WRITE_DOCS=1 cargo test --test tidy commands -->
 
-This page has the same content as `fyrd COMMAND -help` and `man fyrd-COMMAND`.
+This page has the same content as `fyrd COMMAND -help` and `man fyrd-COMMAND`, except that the agent's flags are
+in [Configuration](configuration.md).
 
 Flags take one dash or two, and a value after `=` or a space. Boolean flags need the `=`, as in `-coalesce=false`. Put
 flags before arguments. As in Serf, errors are printed to standard output, and the exit code is 1 unless the command
@@ -56,6 +57,7 @@ fn command(page: &Page) -> String {
     text += &format!("\n```text\n{}\n```\n", page.examples.join("\n"));
     for (heading, flags) in &page.sections {
         match heading.as_str() {
+            _ if page.name == "agent" => {}
             RPC => text += "\nAlso takes the [RPC options](#rpc-options).\n",
             "Options" => text += &table(flags),
             _ if page.name == "validate" => {}
@@ -63,10 +65,8 @@ fn command(page: &Page) -> String {
         }
     }
     match page.name.as_str() {
-        "agent" => {
-            text + "\n[Configuration](configuration.md) lists the config file keys, including those without a flag.\n"
-        }
-        "validate" => text + "\nAlso takes all options of [`agent`](#agent).\n",
+        "agent" => text + "\n[Configuration](configuration.md) lists all flags and config file keys.\n",
+        "validate" => text + "\nAlso takes all [options of `agent`](configuration.md).\n",
         _ => text,
     }
 }
