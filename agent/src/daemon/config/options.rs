@@ -126,7 +126,8 @@ options! {
         the local clock by more than this. Requires encryption, synchronized clocks, and the same value on
         all members. Not compatible with Serf members."
         { flag: "replay-window", value_placeholder: "<duration>", min_duration: MIN_REPLAY_WINDOW }
-    Secret encrypt_key: "Key that encrypts all traffic between members: 16, 24 or 32 bytes in base64.
+    Secret encrypt_key: "Key that encrypts all traffic between members: 16, 24 or 32 bytes in base64
+        for AES-GCM, or 'chacha20poly1305:' followed by 32 bytes in base64.
         'fyrd keygen' generates one for a new cluster, and 'fyrd keys export' prints an existing cluster's."
         { flag: "encrypt", env_var_override: "FYRD_ENCRYPT_KEY", value_placeholder: "<key>" }
     Text label: "Cluster label, sent with every message. The agent drops messages with a different or
@@ -141,8 +142,8 @@ options! {
     Choice encrypt_verify_outgoing: "Encrypt messages to other members. Set it to false only while you turn on
         encryption in a running cluster, together with encrypt_verify_incoming."
         { is_reloadable: true, validate: |o| o.encryption_step().map(drop) }
-    Text keyring_file: "JSON file that contains the encryption keys. The agent updates it when the keys
-        change."
+    Text keyring_file: "File that contains the encryption keys, one per line or as a JSON list. The agent
+        updates it when the keys change."
         { flag: "keyring-file", value_placeholder: "<path>" }
     Definitions event_handlers: "Script to run on events: SCRIPT for all events, or EVENTS=SCRIPT, as in
         member-join,user:deploy=./run.sh. Can be repeated."
