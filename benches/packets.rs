@@ -259,8 +259,8 @@ fn receive(compress: bool, depth: Depth, news: News) -> Batch {
                 }
                 let datagram = decode_datagram(plain, &mut scratch).expect("decodes");
                 black_box(datagram.messages.as_slice());
-                let room = datagram.into_room();
-                scratch.keep(room);
+                let message_buffer = datagram.into_buffer();
+                scratch.keep(message_buffer);
             }
         });
         let counters = endpoint.counters();

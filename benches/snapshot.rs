@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
 use fyrd_core::addr::RawAddr;
-use fyrd_core::node::StoreNews;
+use fyrd_core::node::StoreStatus;
 use fyrd_core::node::memory::{Commit, Marks, MemberRecord, Record, SeenEvent};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::swim::members::Facts;
@@ -116,8 +116,8 @@ async fn stored(recorder: &mut Recorder, at: u64) {
     commit(recorder, at, true);
     loop {
         match recorder.next_status().await {
-            StoreNews::Stored(number) if number >= at => return,
-            StoreNews::Stored(_) => {}
+            StoreStatus::Stored(number) if number >= at => return,
+            StoreStatus::Stored(_) => {}
             other => panic!("{other:?}: {:?}", recorder.watch().status()),
         }
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::addr::RawAddr;
 use crate::envelope::Mismatch;
-use crate::node::Node;
-use crate::serf::memory::Marks;
+use crate::node::{Node, PreformedCluster};
+use crate::serf::memory::{InMemoryStore, Marks, PersistedState};
 use crate::serf::{self, LookedUp, QueryKey, Refusal, Serf, SwimRequest};
 use crate::swim::delegate::{ExchangeId, StreamId};
 use crate::swim::gateway::via::{AnnouncedAddr, GuestAllocations};
@@ -15,6 +15,7 @@ use crate::swim::queue::Token;
 use crate::swim::sites::SiteSettings;
 use crate::swim::{Context, Nearby, Shared, Swim};
 use crate::time::Time;
+use crate::wire::{Datagram, MessageBuffer};
 
 /// The methods with which a caller relayed packets and kept tunnels by itself.
 #[doc(hidden)]
@@ -224,5 +225,26 @@ impl Serf {
 
     pub fn ask(&mut self, now: Time, member: &str, payload: Vec<u8>) -> Result<QueryKey, String> {
         self.send_request(now, member, payload)
+    }
+}
+
+#[doc(hidden)]
+impl Node {
+    pub fn acquaint(&mut self, now: Time, cluster: &PreformedCluster) {
+        self.preform(now, cluster);
+    }
+}
+
+#[doc(hidden)]
+impl InMemoryStore {
+    pub fn memory(&self) -> PersistedState {
+        self.persisted_state()
+    }
+}
+
+#[doc(hidden)]
+impl Datagram<'_> {
+    pub fn into_room(self) -> MessageBuffer {
+        self.into_buffer()
     }
 }

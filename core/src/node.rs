@@ -57,9 +57,13 @@ pub use crate::swim::gateway::{
 pub use crate::swim::sites::SiteSettings;
 pub use crate::swim::sites::links::DeadLink;
 pub use hold::HELD_OUTPUT;
-pub use input::{Input, StoreNews};
-pub use preformed::Company;
+pub use input::{Input, StoreStatus};
+pub use preformed::PreformedCluster;
 pub use sites::Site;
+
+// The released names.
+#[doc(hidden)]
+pub use {PreformedCluster as Company, StoreStatus as StoreNews};
 
 /// One member of a cluster, without I/O. The [module documentation](self) describes how to drive it.
 #[derive(Debug)]
@@ -171,9 +175,9 @@ impl Node {
                 swim.require_check_before_join(serf.remembers_gateway());
             }
             Input::Site(settings) => swim.enable_sites(&mut self.shared.at(now, serf), settings),
-            Input::Store(news) => {
-                self.output_hold.handle_store(news);
-                if news == StoreNews::WantsEverything {
+            Input::Store(status) => {
+                self.output_hold.handle_store(status);
+                if status == StoreStatus::WantsEverything {
                     serf.record_everything();
                 }
             }

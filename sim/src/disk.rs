@@ -16,8 +16,8 @@ use super::event::QueuedEvent;
 use super::net::Net;
 pub(super) use contents::CommonMembers;
 use contents::Contents;
-use fyrd_core::node::StoreNews;
-use fyrd_core::node::memory::{Commit, Marks, MemberRecord, Memory, Record};
+use fyrd_core::node::StoreStatus;
+use fyrd_core::node::memory::{Commit, Marks, MemberRecord, PersistedState, Record};
 use fyrd_core::time::Time;
 
 /// Shortest time between two flushes while no output waits for one.
@@ -61,7 +61,7 @@ pub(super) struct Store {
     flush_state: FlushState,
     /// The number of events that listeners had received at the last commit that was flushed.
     delivered_events: usize,
-    notifications: VecDeque<StoreNews>,
+    notifications: VecDeque<StoreStatus>,
 }
 
 /// A commit with its records.
@@ -123,8 +123,8 @@ impl Store {
         self.contents.share(members, own_name);
     }
 
-    pub fn memory(&self) -> Memory {
-        self.contents.memory()
+    pub fn persisted_state(&self) -> PersistedState {
+        self.contents.persisted_state()
     }
 
     /// Returns true if the last run ended with a graceful leave. Resets this value, because the next run has
@@ -140,7 +140,7 @@ impl Store {
     }
 
     /// Takes the notifications that the node has not received yet.
-    pub fn take_notifications(&mut self) -> VecDeque<StoreNews> {
+    pub fn take_notifications(&mut self) -> VecDeque<StoreStatus> {
         std::mem::take(&mut self.notifications)
     }
 
@@ -174,9 +174,9 @@ impl Store {
                     .extend(self.former_members.iter().cloned().map(Record::Member));
             }
             self.notifications.push_back(if self.replaces_all {
-                StoreNews::WantsEverything
+                StoreStatus::WantsEverything
             } else {
-                StoreNews::Fails
+                StoreStatus::Fails
             });
         } else if disk == Disk::Swift {
             self.flush_up_to(net.now, u64::MAX);
@@ -269,7 +269,7 @@ impl Store {
             self.left = batch.commit.left;
             self.delivered_events = batch.delivered_events;
             self.notifications
-                .push_back(StoreNews::Stored(batch.commit.number));
+                .push_back(StoreStatus::Stored(batch.commit.number));
         }
         self.flush_state = FlushState::Idle;
         self.last_flush = now;
@@ -289,7 +289,7 @@ impl Store {
         self.last = 0;
         self.replaces_all = false;
         if self.disk == Disk::Fails {
-            self.notifications.push_back(StoreNews::Fails);
+            self.notifications.push_back(StoreStatus::Fails);
         }
     }
 }
@@ -313,7 +313,7 @@ mod tests {
     }
 
     fn stored_events(world: &World, id: HostId) -> usize {
-        world.hosts[id.0].store.memory().events.len()
+        world.hosts[id.0].store.persisted_state().events.len()
     }
 
     /// Two joined nodes with snapshots.
@@ -406,7 +406,7 @@ mod tests {
         world.run_for(ms(200));
         assert_eq!(stored_events(&world, one), 2);
         assert!(world.node(one).vouches());
-        assert_eq!(world.hosts[one.0].store.memory().members.len(), 1);
+        assert_eq!(world.hosts[one.0].store.persisted_state().members.len(), 1);
     }
 
     #[test]

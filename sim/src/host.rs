@@ -289,7 +289,7 @@ impl Host {
         self.config.seed = net.rng.random();
         self.config.left = self.store.take_leave();
         let mut config = self.config.clone();
-        config.memory = self.store.memory();
+        config.memory = self.store.persisted_state();
         change(&mut config);
 
         let parked = if self.config.left && !config.rejoin_after_leave {

@@ -55,7 +55,7 @@ use crate::fault::Fault;
 use crate::host::Host;
 use crate::trace::Trace;
 use fyrd_core::addr::RawAddr;
-use fyrd_core::node::{CommandId, Company, ExchangeId, GatewayLimits, Input, Node, NodeConfig};
+use fyrd_core::node::{CommandId, ExchangeId, GatewayLimits, Input, Node, NodeConfig, PreformedCluster};
 use fyrd_core::serf::{
     Answer, Command, Event, JoinTarget, MemberEventKind, MemberStatus, NoAnswer, QueryKey, Seeds,
 };
@@ -464,8 +464,8 @@ impl World {
         let hosts: Vec<HostId> = (0..count)
             .map(|i| self.add_with(&format!("n{i}"), &change))
             .collect();
-        let company = Company::of(hosts.iter().map(|&host| self.node(host)));
-        let records = company
+        let cluster = PreformedCluster::of(hosts.iter().map(|&host| self.node(host)));
+        let records = cluster
             .records()
             .map(|record| (Arc::clone(&record.facts.name), record));
         let records = Arc::new(records.collect());
@@ -476,7 +476,7 @@ impl World {
                 host.store.share(Arc::clone(&records), &host.config.name);
             }
             let endpoint = host.endpoint.as_mut().expect("it has just started");
-            endpoint.acquaint(self.net.now, &company);
+            endpoint.preform(self.net.now, &cluster);
             host.drain_outputs(&mut self.net);
         }
         hosts
@@ -525,7 +525,7 @@ impl World {
     }
 
     /// Starts a node on a host that is down, with the same name. If its configuration asks for records, the
-    /// node has the memory of its last run. It looks for the members that it knew, unless it had left.
+    /// node has the state of its last run. It looks for the members that it knew, unless it had left.
     pub fn start(&mut self, id: HostId) {
         self.start_with(id, |_| {});
     }

@@ -17,7 +17,7 @@ use super::output::table;
 use super::{BadSubcommand, Failure, Terminal, tilde};
 use crate::go;
 use crate::go::printable::word;
-use fyrd_core::node::memory::{MemberRecord, Memory};
+use fyrd_core::node::memory::{MemberRecord, PersistedState};
 use fyrd_core::serf::{Tags, tags};
 use fyrd_core::time::Time;
 use fyrd_keys::replace::{Access, replace};
@@ -118,7 +118,7 @@ fn export(terminal: &mut Terminal<'_>, flags: &Flags, path: &Path) -> Result<(),
         return Err(read_error(path, "it is already in Serf's format"));
     }
 
-    let exported = serf_text::write(&snapshot.memory, snapshot.left);
+    let exported = serf_text::write(&snapshot.persisted, snapshot.left);
     for name in &exported.left_out {
         let name = go::quote(name);
         terminal.help(&format!(
@@ -149,7 +149,7 @@ fn export(terminal: &mut Terminal<'_>, flags: &Flags, path: &Path) -> Result<(),
 /// The members in a snapshot, and the name of the snapshot's node if it is known.
 pub(super) fn members(path: &Path) -> Result<(Option<String>, Vec<MemberRecord>), Failure> {
     let snapshot = Snapshot::read(path)?;
-    Ok((snapshot.node, snapshot.memory.members))
+    Ok((snapshot.node, snapshot.persisted.members))
 }
 
 /// Writes a file completely or not at all. If the file replaces a snapshot of Fyrd, the result is the path to which
@@ -190,7 +190,7 @@ struct Snapshot {
     node: Option<String>,
     /// True if the node left gracefully.
     left: bool,
-    memory: Memory,
+    persisted: PersistedState,
     warnings: Vec<String>,
     store: Option<StoreInfo>,
 }
@@ -225,7 +225,7 @@ impl Snapshot {
             kind: Kind::Fyrd,
             node: Some(contents.node),
             left: contents.left,
-            memory: contents.memory,
+            persisted: contents.memory,
             warnings: match contents.unreadable {
                 0 => Vec::new(),
                 count => vec![format!(
@@ -254,7 +254,7 @@ impl Snapshot {
             kind: Kind::Serf,
             node: None,
             left: imported.left,
-            memory: imported.memory,
+            persisted: imported.memory,
             warnings: warning_lines(imported.warnings),
             store: None,
         })
@@ -271,12 +271,12 @@ fn read_error(path: &Path, problem: &str) -> Failure {
 }
 
 fn text(snapshot: &Snapshot) -> String {
-    let Memory {
+    let PersistedState {
         marks,
         members,
         events,
         queries,
-    } = &snapshot.memory;
+    } = &snapshot.persisted;
     let kind = match snapshot.kind {
         Kind::Fyrd => "fyrd",
         Kind::Serf => "serf",
@@ -402,13 +402,13 @@ struct JsonQuery {
 }
 
 fn json(snapshot: &Snapshot) -> Json<'_> {
-    let memory = &snapshot.memory;
-    let marks = &memory.marks;
-    let mut members: Vec<&MemberRecord> = memory.members.iter().collect();
+    let persisted = &snapshot.persisted;
+    let marks = &persisted.marks;
+    let mut members: Vec<&MemberRecord> = persisted.members.iter().collect();
     members.sort_by(|a, b| a.facts.name.cmp(&b.facts.name));
-    let mut events: Vec<_> = memory.events.iter().collect();
+    let mut events: Vec<_> = persisted.events.iter().collect();
     events.sort_by_key(|event| (event.ltime, event.place));
-    let mut queries = memory.queries.clone();
+    let mut queries = persisted.queries.clone();
     queries.sort();
 
     Json {

@@ -76,8 +76,8 @@ impl Endpoint {
         if !self.pings.record_acks(now, messages) {
             node.handle(now, Input::Datagram { from, len, messages });
         }
-        let room = datagram.into_room();
-        scratch.keep(room);
+        let message_buffer = datagram.into_buffer();
+        scratch.keep(message_buffer);
 
         self.counters.datagrams_handled += 1;
         if let Some(error) = refusal {

@@ -39,7 +39,7 @@ use std::net::{IpAddr, SocketAddr};
 use fyrd_keys::Keyring;
 
 use crate::envelope::{EncryptionStep, Envelope};
-use crate::node::{CommandId, Company, Input, LocalAddress, Node, StreamId};
+use crate::node::{CommandId, Input, LocalAddress, Node, PreformedCluster, StreamId};
 use crate::outbox::Outbox;
 use crate::serf::keyring::KeyRestriction;
 use crate::serf::measures::SerfMeasures;
@@ -319,9 +319,15 @@ impl Endpoint {
         self.node.take_measures()
     }
 
-    /// For the simulator: [`Node::acquaint`].
+    /// For the simulator: [`Node::preform`].
     #[doc(hidden)]
-    pub fn acquaint(&mut self, now: Time, company: &Company) {
-        self.node.acquaint(now, company);
+    pub fn preform(&mut self, now: Time, cluster: &PreformedCluster) {
+        self.node.preform(now, cluster);
+    }
+
+    // The released name.
+    #[doc(hidden)]
+    pub fn acquaint(&mut self, now: Time, cluster: &PreformedCluster) {
+        self.preform(now, cluster);
     }
 }

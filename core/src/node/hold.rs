@@ -19,7 +19,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::deferred::DeferredCommit;
-use super::{CommandId, Effect, StoreNews, StreamId};
+use super::{CommandId, Effect, StoreStatus, StreamId};
 use crate::outbox::Outbox;
 use crate::serf::Answer;
 use crate::serf::memory::{Commit, Marks, Record};
@@ -225,11 +225,11 @@ impl OutputHold {
         }))
     }
 
-    /// Handles a status report from the store. On [`StoreNews::WantsEverything`], the caller must record the
+    /// Handles a status report from the store. On [`StoreStatus::WantsEverything`], the caller must record the
     /// node's full state.
-    pub fn handle_store(&mut self, news: StoreNews) {
-        match news {
-            StoreNews::Stored(commit) => {
+    pub fn handle_store(&mut self, status: StoreStatus) {
+        match status {
+            StoreStatus::Stored(commit) => {
                 self.last_stored_commit = self.last_stored_commit.max(commit);
                 if matches!(self.disk, DiskState::Behind(until) if until <= self.last_stored_commit) {
                     self.disk = DiskState::Healthy;
@@ -244,11 +244,11 @@ impl OutputHold {
                     self.released.push_back(done_answer(held.item));
                 }
             }
-            StoreNews::Fails => {
+            StoreStatus::Fails => {
                 self.disk = DiskState::Failed;
                 self.release_all();
             }
-            StoreNews::WantsEverything => {
+            StoreStatus::WantsEverything => {
                 self.is_recording_full_state = true;
                 self.deferred = DeferredCommit::default();
                 self.deferred.commit_now(self.now);

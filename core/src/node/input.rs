@@ -120,7 +120,7 @@ pub enum Input<'a> {
         tag: String,
     },
     /// A status report from the store, which persists the node's state.
-    Store(StoreNews),
+    Store(StoreStatus),
     /// A user gives a command.
     Command {
         /// An id chosen by the driver, which the answer repeats.
@@ -132,7 +132,7 @@ pub enum Input<'a> {
 
 /// A status report from the store, which persists the node's state, to the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoreNews {
+pub enum StoreStatus {
     /// All commits up to this number are on the disk.
     Stored(u64),
     /// The store has failed. It has dropped the records that were not on the disk, and accepts none for now.

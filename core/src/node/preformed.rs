@@ -9,16 +9,16 @@ use crate::swim::members::Members;
 use crate::time::Time;
 
 /// A prebuilt member list for a simulated cluster in which all nodes know each other. Nodes that load it with
-/// [`Node::acquaint`](crate::node::Node::acquaint) share its memory, except for their later changes.
+/// [`Node::preform`](crate::node::Node::preform) share its memory, except for their later changes.
 #[derive(Debug)]
-pub struct Company {
+pub struct PreformedCluster {
     pub(super) swim: Members,
     pub(super) serf: serf::Members,
 }
 
-impl Company {
+impl PreformedCluster {
     /// Builds the member list of a cluster that consists of these nodes.
-    pub fn of<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Company {
+    pub fn of<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> PreformedCluster {
         let mut swim = Members::new(0);
         let mut serf = serf::Members::new(0);
         let mut site_tag = None;
@@ -38,7 +38,7 @@ impl Company {
         }
         swim.share();
         serf.share();
-        Company { swim, serf }
+        PreformedCluster { swim, serf }
     }
 
     /// The member records that each node would have stored if the cluster had formed by joining.
@@ -72,9 +72,9 @@ mod tests {
         };
         let names = ["a", "b", "c", "stranger"];
         let mut nodes: Vec<Node> = names.into_iter().zip(1..).map(start).collect();
-        let company = Company::of(&nodes[..3]);
+        let cluster = PreformedCluster::of(&nodes[..3]);
         for node in &mut nodes {
-            node.acquaint(Time::ZERO, &company);
+            node.preform(Time::ZERO, &cluster);
             assert!(node.poll_effect().is_none(), "{}", node.local_name());
         }
         let known: Vec<usize> = nodes.iter().map(|node| node.members().len()).collect();

@@ -7,7 +7,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use super::hold::OutputHold;
-use super::{Company, Node, NodeConfig, limits};
+use super::{Node, NodeConfig, PreformedCluster, limits};
 use crate::serf::memory::MemberRecord;
 use crate::serf::{LastRun, MemberStatus, Serf, tags};
 use crate::swim::members::pool::FactsPool;
@@ -36,7 +36,7 @@ impl Node {
     /// The same as those of [`Node::new`].
     pub fn sharing(mut config: NodeConfig, now: Time, pool: FactsPool) -> Result<Node, String> {
         let facts = validate_config(&config)?;
-        let memory = std::mem::take(&mut config.memory);
+        let persisted = std::mem::take(&mut config.memory);
         let overhead = config.seal_overhead + config.label_overhead;
         // A longer query would fit into no packet. The type byte does not count.
         let longest_query = PacketBuilder::new(config.profile.udp_buffer_size, overhead)
@@ -53,15 +53,19 @@ impl Node {
             overhead,
             compress: config.compress,
             // Peers remember the incarnation from before the restart, and accept only a higher one.
-            incarnation: memory.marks.incarnation.saturating_add(1),
+            incarnation: persisted.marks.incarnation.saturating_add(1),
             pool,
             seed: rng.random(),
         });
 
         let tags = std::mem::take(&mut config.tags);
-        let hold = OutputHold::new(config.records, memory.marks, now);
-        let mut serf = Serf::new(config, facts, &memory, now);
-        let gone = memory.members.iter().filter_map(departed_swim_record).collect();
+        let hold = OutputHold::new(config.records, persisted.marks, now);
+        let mut serf = Serf::new(config, facts, &persisted, now);
+        let gone = persisted
+            .members
+            .iter()
+            .filter_map(departed_swim_record)
+            .collect();
         let swim = Swim::new(&mut shared.at(now, &mut serf), gone);
 
         let mut node = Node {
@@ -92,10 +96,10 @@ impl Node {
 
     /// Loads a prebuilt member list into a new node, without sending messages or emitting events. Does
     /// nothing if the node is not in that list.
-    pub fn acquaint(&mut self, now: Time, company: &Company) {
+    pub fn preform(&mut self, now: Time, cluster: &PreformedCluster) {
         let cx = &mut self.shared.at(now, &mut self.serf);
-        if self.swim.install_members(cx, &company.swim) {
-            self.serf.install_members(&company.serf);
+        if self.swim.install_members(cx, &cluster.swim) {
+            self.serf.install_members(&cluster.serf);
             self.finish_input(now);
         }
     }

@@ -92,15 +92,15 @@ fn a_rebuilt_snapshot_includes_restored_members_not_yet_contacted() {
     let mut node = Node::new(config, now).expect("the configuration is right");
     while node.poll_effect().is_some() {}
 
-    node.handle(now, Input::Store(StoreNews::WantsEverything));
+    node.handle(now, Input::Store(StoreStatus::WantsEverything));
 
-    let mut keeper = memory::Keeper::default();
+    let mut store = memory::InMemoryStore::default();
     while let Some(effect) = node.poll_effect() {
         if let Effect::Record(record) = effect {
-            keeper.apply(record);
+            store.apply(record);
         }
     }
-    assert_eq!(keeper.memory().members, members);
+    assert_eq!(store.persisted_state().members, members);
 }
 
 /// Runs a node from deadline to deadline until it answers `command`. Returns the time and the answer.
@@ -129,7 +129,7 @@ fn broadcasts_caused_by_a_tick_are_sent_in_the_same_tick() {
     };
     let others: Vec<Node> = (1..9).map(|number| node(format!("n{number}"))).collect();
     let mut node = node("n".to_owned());
-    node.acquaint(Time::ZERO, &Company::of(others.iter().chain([&node])));
+    node.preform(Time::ZERO, &PreformedCluster::of(others.iter().chain([&node])));
 
     let mut sent = 0;
     while let Some(now) = node
@@ -225,7 +225,7 @@ fn a_host_behind_nat_starts_a_push_pull_when_its_tunnel_reopens() {
         Node::new(NodeConfig { name, ..config() }, now).expect("the configuration is right")
     };
     let (other, mut node) = (node("other"), node("n"));
-    node.acquaint(now, &Company::of([&other, &node]));
+    node.preform(now, &PreformedCluster::of([&other, &node]));
     let gateway: SocketAddr = ([10, 0, 0, 2], 7946).into();
     let exchanges = |node: &mut Node| {
         let effects = std::iter::from_fn(|| node.poll_effect());
@@ -315,7 +315,7 @@ fn with_peers(config: NodeConfig, count: u8) -> Node {
     };
     let peers: Vec<Node> = (1..=count).map(peer).collect();
     let mut node = Node::new(config, Time::ZERO).unwrap();
-    node.acquaint(Time::ZERO, &Company::of(peers.iter().chain([&node])));
+    node.preform(Time::ZERO, &PreformedCluster::of(peers.iter().chain([&node])));
     while node.poll_effect().is_some() {}
     node
 }
@@ -537,7 +537,7 @@ fn a_query_ack_from_another_members_address_counts_as_relayed() {
 /// The datagrams that a node sends in its first second. Its store is always up to date.
 fn first_datagrams(node: &mut Node) -> Vec<Vec<u8>> {
     let mut datagrams = Vec::new();
-    node.handle(Time::ZERO, Input::Store(StoreNews::Stored(u64::MAX)));
+    node.handle(Time::ZERO, Input::Store(StoreStatus::Stored(u64::MAX)));
     while let Some(due) = node
         .next_deadline()
         .filter(|due| due.since(Time::ZERO).as_secs() < 1)

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::addr::RawAddr;
-use crate::serf::memory::Memory;
+use crate::serf::memory::PersistedState;
 use crate::serf::{Tags, limits};
 use crate::swim::profile::Profile;
 
@@ -41,7 +41,7 @@ pub struct NodeConfig {
     /// True if network coordinates are switched off.
     pub disable_coordinates: bool,
     /// The state of this node at the end of its last run. A new node has the default.
-    pub memory: Memory,
+    pub memory: PersistedState,
     /// True if the last run ended with a graceful leave.
     pub left: bool,
     /// True if this node rejoins the members of its last run even after a graceful leave.
@@ -76,7 +76,7 @@ impl NodeConfig {
             query_response_size_limit: limits::QUERY_RESPONSE_SIZE,
             resolve_name_conflicts: true,
             disable_coordinates: false,
-            memory: Memory::default(),
+            memory: PersistedState::default(),
             left: false,
             rejoin_after_leave: false,
             replay: false,

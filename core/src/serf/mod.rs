@@ -10,7 +10,7 @@
 //! | driver | the caller, which does all I/O and carries out each [`Effect`] |
 //! | listeners | the consumers of [`Event`]s: event handlers and RPC streams |
 //! | run | one lifetime of the node's process; the last run is the one before the restart |
-//! | store | the snapshot on disk, which receives [`Record`]s and supplies the next run's [`Memory`] |
+//! | store | the snapshot on disk, which receives [`Record`]s and supplies the next run's [`PersistedState`] |
 //! | intent | a gossiped announcement that a member joins or leaves |
 //! | gone | failed or left |
 //! | floor | the Lamport time below which events or queries are ignored |
@@ -71,7 +71,7 @@ use crate::serf::keyring::{HELD_BACK, KeyBytes, KeyOp, KeyRestriction, KeyringRe
 use crate::serf::keys::Keys;
 use crate::serf::measures::SerfMeasures;
 use crate::serf::members::{MemberId, MemberList};
-use crate::serf::memory::{Marks, MemberRecord, Memory, Record};
+use crate::serf::memory::{Marks, MemberRecord, PersistedState, Record};
 use crate::serf::queries::Queries;
 use crate::swim::delegate::{Contact, Delegate, JoinId};
 use crate::swim::members::Facts;
@@ -163,11 +163,11 @@ pub struct Serf {
 impl Serf {
     /// Starts a node from the state that its last run has stored. At first, the node lists only the failed
     /// and left members. The SWIM layer then reports the live members and this node itself.
-    pub fn new(config: NodeConfig, facts: Facts, memory: &Memory, now: Time) -> Self {
+    pub fn new(config: NodeConfig, facts: Facts, persisted: &PersistedState, now: Time) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
         let coordinates = Coordinates::new(Xoshiro256PlusPlus::seed_from_u64(rng.random()));
         let mut members = MemberList::new(coordinates, rng.random(), now);
-        members.restore_clock(memory.marks.member, config.left);
+        members.restore_clock(persisted.marks.member, config.left);
         let reconnect_interval = config.profile.serf.reconnect_interval;
         let dialer = Dialer::new(reconnect_interval, rng.random());
 
@@ -176,14 +176,14 @@ impl Serf {
         cx.set_timer(reconnect_interval, Timer::Reconnect);
         cx.set_timer(cx.config.profile.serf.queue_check_interval, Timer::CheckQueues);
 
-        for record in &memory.members {
+        for record in &persisted.members {
             members.restore(&mut cx, record);
         }
 
         let mut serf = Serf {
             members,
-            events: UserEvents::new(&mut cx, memory),
-            queries: Queries::new(&mut cx, memory),
+            events: UserEvents::new(&mut cx, persisted),
+            queries: Queries::new(&mut cx, persisted),
             keys: Keys::default(),
             dialer,
             cx,

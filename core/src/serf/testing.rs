@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::broadcasts::USER_MESSAGE_TYPE;
 use super::host_keys;
-use super::memory::{Keeper, MemberRecord, Memory, Record};
+use super::memory::{InMemoryStore, MemberRecord, PersistedState, Record};
 use super::{Answer, Effect, Event, NodeConfig, Outgoing, QueryUpdateKind, Serf, SwimRequest, Tags, tags};
 use crate::addr::RawAddr;
 use crate::swim::delegate::{Contact, Delegate, JoinId};
@@ -119,7 +119,7 @@ pub(super) struct TestNode {
     pub joins: VecDeque<(JoinId, Vec<Contact>)>,
     /// Each Serf message that the node has sent or gossiped.
     pub sent: Vec<Vec<u8>>,
-    snapshot: Keeper,
+    snapshot: InMemoryStore,
     lines: Vec<String>,
     ignored: Vec<&'static str>,
 }
@@ -127,28 +127,28 @@ pub(super) struct TestNode {
 impl TestNode {
     /// A new node that is alone.
     pub fn new() -> TestNode {
-        TestNode::start(&Memory::default(), |_| {})
+        TestNode::start(&PersistedState::default(), |_| {})
     }
 
     /// Starts a node with the `lan` profile. Its outputs include those of the start.
-    pub fn start(memory: &Memory, configure: impl FnOnce(&mut NodeConfig)) -> TestNode {
+    pub fn start(persisted: &PersistedState, configure: impl FnOnce(&mut NodeConfig)) -> TestNode {
         let mut config = NodeConfig::new("me", addr_of("me"), Profile::builtin("lan").unwrap(), 1);
         config.records = true;
         configure(&mut config);
-        TestNode::start_at(START, memory, config)
+        TestNode::start_at(START, persisted, config)
     }
 
-    fn start_at(now: Time, memory: &Memory, config: NodeConfig) -> TestNode {
-        let mut snapshot = Keeper::default();
-        let members = memory.members.iter().cloned().map(Record::Member);
-        let events = memory.events.iter().cloned().map(Record::Event);
-        let queries = memory.queries.iter().copied().map(Record::Query);
+    fn start_at(now: Time, persisted: &PersistedState, config: NodeConfig) -> TestNode {
+        let mut snapshot = InMemoryStore::default();
+        let members = persisted.members.iter().cloned().map(Record::Member);
+        let events = persisted.events.iter().cloned().map(Record::Event);
+        let queries = persisted.queries.iter().copied().map(Record::Query);
         for record in members.chain(events).chain(queries) {
             snapshot.apply(record);
         }
 
         let mut node = TestNode {
-            serf: Serf::new(config, (*facts_of("me")).clone(), memory, now),
+            serf: Serf::new(config, (*facts_of("me")).clone(), persisted, now),
             now,
             joins: VecDeque::new(),
             sent: Vec::new(),
@@ -191,16 +191,16 @@ impl TestNode {
     }
 
     /// The state that the snapshot has now.
-    pub fn stored(&mut self) -> Memory {
+    pub fn stored(&mut self) -> PersistedState {
         self.collect();
         self.snapshot.mark(self.serf.snapshot_clocks());
-        self.snapshot.memory()
+        self.snapshot.persisted_state()
     }
 
     /// The next run, which starts now from the snapshot.
     pub fn restart(&mut self) -> TestNode {
-        let memory = self.stored();
-        TestNode::start_at(self.now, &memory, self.serf.config().clone()).ignoring(&self.ignored)
+        let persisted = self.stored();
+        TestNode::start_at(self.now, &persisted, self.serf.config().clone()).ignoring(&self.ignored)
     }
 
     /// The SWIM layer reports a member as alive. Returns true if the member has to answer a ping first.

@@ -46,11 +46,11 @@ pub(super) fn member_record(name: &str, status: MemberStatus) -> MemberRecord {
 }
 
 /// Starts the node "me" from this stored state.
-fn restarted(memory: &Memory) -> Serf {
-    node_with_window(memory, WINDOW)
+fn restarted(persisted: &PersistedState) -> Serf {
+    node_with_window(persisted, WINDOW)
 }
 
-pub(super) fn node_with_window(memory: &Memory, window: u64) -> Serf {
+pub(super) fn node_with_window(persisted: &PersistedState, window: u64) -> Serf {
     let mut profile = Profile::builtin("lan").unwrap();
     profile.serf.event_buffer = window as usize;
     profile.serf.query_buffer = window as usize;
@@ -60,11 +60,11 @@ pub(super) fn node_with_window(memory: &Memory, window: u64) -> Serf {
         records: true,
         ..NodeConfig::new("me", me.socket(), profile, 1)
     };
-    Serf::new(config, (*me).clone(), memory, NOW)
+    Serf::new(config, (*me).clone(), persisted, NOW)
 }
 
 fn new_node() -> Serf {
-    restarted(&Memory::default())
+    restarted(&PersistedState::default())
 }
 
 /// A restarted node with event clock 5, which holds user events until it has fetched the missed ones.
@@ -74,11 +74,11 @@ pub(super) fn catching_up_node() -> Serf {
         event_floor: 5,
         ..Marks::default()
     };
-    let memory = Memory {
+    let persisted = PersistedState {
         marks,
-        ..Memory::default()
+        ..PersistedState::default()
     };
-    node_with_window(&memory, 8192)
+    node_with_window(&persisted, 8192)
 }
 
 pub(super) fn encoded(message: SerfMessage<'_>) -> Vec<u8> {
@@ -284,9 +284,9 @@ fn a_peer_reported_failure_stays_in_the_snapshot_after_redialling_stops() {
     let mut lost = member_record("n2", MemberStatus::Failed);
     let meta = tags::write(&Tags::from([("fyrd-lost".to_owned(), "1".to_owned())]), 5).unwrap();
     Arc::make_mut(&mut lost.facts).meta = meta.into();
-    let mut serf = restarted(&Memory {
+    let mut serf = restarted(&PersistedState {
         members: vec![lost],
-        ..Memory::default()
+        ..PersistedState::default()
     });
     let mut state = encoded(SerfMessage::PushPull(PushPullState::default()));
     let failure = crate::wire::WireFailure {
@@ -316,9 +316,9 @@ fn a_peer_reported_failure_stays_in_the_snapshot_after_redialling_stops() {
     let Some(Record::Member(stored)) = records(&mut serf).pop() else {
         panic!("the store has forgotten the failure");
     };
-    let next_run = restarted(&Memory {
+    let next_run = restarted(&PersistedState {
         members: vec![stored],
-        ..Memory::default()
+        ..PersistedState::default()
     });
     assert_eq!(next_run.inherited_failures().len(), 1);
 }

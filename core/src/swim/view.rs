@@ -173,8 +173,8 @@ impl View {
 
     /// Marks the broadcast about a member as a priority update.
     pub fn mark_priority(&mut self, id: NodeId) {
-        if let Some(spot) = self.sender.queue.spot(Subject::Member(id)) {
-            self.sender.queue.mark_priority(spot);
+        if let Some(handle) = self.sender.queue.handle_of(Subject::Member(id)) {
+            self.sender.queue.mark_priority(handle);
         }
     }
 

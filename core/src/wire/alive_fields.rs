@@ -13,17 +13,17 @@ const INCARNATION: [u8; 12] = key("Incarnation");
 
 /// An alive message without its incarnation. The message must have the form in which Fyrd writes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Words<'a> {
+pub struct AliveFields<'a> {
     addr: &'a [u8],
     /// The bytes after the incarnation.
     rest: &'a [u8],
 }
 
-impl<'a> Words<'a> {
+impl<'a> AliveFields<'a> {
     /// Splits an alive message into its incarnation and all other fields. Returns `None` for other messages, and for an
     /// alive message in another encoding.
     #[inline]
-    pub fn split(message: &'a [u8]) -> Option<(Words<'a>, u32)> {
+    pub fn split(message: &'a [u8]) -> Option<(AliveFields<'a>, u32)> {
         let (head, behind) = message.strip_prefix(&HEAD)?.split_first()?;
         let (addr, behind) = match head {
             0xa4 => behind.split_at_checked(4)?,
@@ -38,7 +38,7 @@ impl<'a> Words<'a> {
             [0xce, a, b, c, d, rest @ ..] => (u32::from_be_bytes([*a, *b, *c, *d]), rest),
             _ => return None,
         };
-        Some((Words { addr, rest }, incarnation))
+        Some((AliveFields { addr, rest }, incarnation))
     }
 
     /// Appends the alive message with these fields and this incarnation.
@@ -51,7 +51,7 @@ impl<'a> Words<'a> {
     }
 }
 
-impl Hash for Words<'_> {
+impl Hash for AliveFields<'_> {
     #[inline]
     fn hash<H: Hasher>(&self, state: &mut H) {
         // The lengths that slices add to a hash are left out, because hashing them takes as long as hashing
@@ -90,12 +90,12 @@ mod tests {
 
         for addr in [v4, v6] {
             let usual = encoded(of(addr, 1));
-            let words = Words::split(&usual).unwrap().0;
+            let fields = AliveFields::split(&usual).unwrap().0;
             for incarnation in [0, 1, 127, 128, 255, 256, 65_535, 65_536, u32::MAX] {
                 let message = encoded(of(addr, incarnation));
-                assert_eq!(Words::split(&message), Some((words, incarnation)));
+                assert_eq!(AliveFields::split(&message), Some((fields, incarnation)));
                 let mut out = Vec::new();
-                words.write(incarnation, &mut out);
+                fields.write(incarnation, &mut out);
                 assert_eq!(out, message);
             }
 
@@ -113,13 +113,17 @@ mod tests {
                     ..of(addr, 1)
                 },
             ] {
-                assert_ne!(Words::split(&encoded(other)).unwrap().0, words, "{other:?}");
+                assert_ne!(
+                    AliveFields::split(&encoded(other)).unwrap().0,
+                    fields,
+                    "{other:?}"
+                );
             }
         }
 
         assert_ne!(
-            Words::split(&encoded(of(v4, 1))),
-            Words::split(&encoded(of(v6, 1)))
+            AliveFields::split(&encoded(of(v4, 1))),
+            AliveFields::split(&encoded(of(v6, 1)))
         );
     }
 
@@ -132,12 +136,16 @@ mod tests {
         let message = encoded(alive);
         let whole = HEAD.len() + 5 + INCARNATION.len() + 1;
         for len in 0..message.len() {
-            assert_eq!(Words::split(&message[..len]).is_some(), len >= whole, "{len}");
+            assert_eq!(
+                AliveFields::split(&message[..len]).is_some(),
+                len >= whole,
+                "{len}"
+            );
         }
         let reached = Alive {
             reached: true,
             ..alive
         };
-        assert_eq!(Words::split(&encoded(reached)), None);
+        assert_eq!(AliveFields::split(&encoded(reached)), None);
     }
 }

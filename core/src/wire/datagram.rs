@@ -30,12 +30,17 @@ pub struct Datagram<'a> {
 pub struct Scratch {
     inflated: Vec<u8>,
     spans: Vec<Span>,
-    room: Room,
+    buffer: MessageBuffer,
 }
 
 /// An empty list of messages whose memory the next datagram can use.
 #[derive(Debug, Default)]
-pub struct Room(Vec<Message<'static>>);
+pub struct MessageBuffer(Vec<Message<'static>>);
+
+// The released name.
+#[doc(hidden)]
+#[allow(unused_imports, reason = "only released signatures have this name")]
+pub use MessageBuffer as Room;
 
 impl Scratch {
     /// The number of decompressed bytes that fit without an allocation.
@@ -44,18 +49,18 @@ impl Scratch {
     }
 
     /// Recycles the message list of a datagram that has been handled.
-    pub fn keep(&mut self, room: Room) {
-        self.room = room;
+    pub fn keep(&mut self, buffer: MessageBuffer) {
+        self.buffer = buffer;
     }
 }
 
 impl Datagram<'_> {
     /// Drops the messages, and returns their allocation. Pass it to [`Scratch::keep`].
-    pub fn into_room(self) -> Room {
+    pub fn into_buffer(self) -> MessageBuffer {
         let mut messages = self.messages;
         messages.clear();
         // No message is kept. The empty list keeps the old list's memory, and borrows from no datagram.
-        Room(messages.into_iter().map_while(|_| None).collect())
+        MessageBuffer(messages.into_iter().map_while(|_| None).collect())
     }
 
     fn refuse(&mut self, bodies: usize, error: DecodeError) {
@@ -94,7 +99,7 @@ pub fn decode_news<'a>(
         _ => plain,
     };
 
-    let mut messages = std::mem::take(&mut scratch.room.0);
+    let mut messages = std::mem::take(&mut scratch.buffer.0);
     match plain.split_first() {
         Some((&kind::COMPOUND, body)) => decode_compound(body, messages, is_known),
         _ => {

@@ -558,8 +558,8 @@ fn the_next_datagram_is_read_without_allocations() {
             let mut read = || {
                 let datagram = decode_datagram(&datagram, &mut scratch).expect("readable");
                 assert_eq!(datagram.messages.len(), messages);
-                let room = datagram.into_room();
-                scratch.keep(room);
+                let message_buffer = datagram.into_buffer();
+                scratch.keep(message_buffer);
             };
             read();
             assert_eq!(

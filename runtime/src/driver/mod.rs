@@ -61,7 +61,7 @@ use crate::queue;
 use crate::snapshot::{Recorder, Watch};
 use fyrd_core::endpoint::{Addresses, Endpoint, Link, LinkEvent, NatMode};
 use fyrd_core::envelope::NonceResult;
-use fyrd_core::node::{Input, StoreNews};
+use fyrd_core::node::{Input, StoreStatus};
 use fyrd_core::rotation;
 use fyrd_core::serf::{Answer, Command, Event};
 use sockets::UDP_RECEIVE_BUFFER;
@@ -165,7 +165,7 @@ enum Wake {
     Tunnel(TunnelEvent),
     AddressesChanged,
     KeyringSaved(rotation::Input),
-    SnapshotStatus(StoreNews),
+    SnapshotStatus(StoreStatus),
     Request(Option<Request>),
     UserEvent(QueuedUserEvent),
 }
@@ -321,7 +321,7 @@ impl Driver {
             Some(event) = self.tunnels.next() => Wake::Tunnel(event),
             () = InterfaceWatcher::changed(&mut self.interfaces) => Wake::AddressesChanged,
             result = self.keys.wait_for_save() => Wake::KeyringSaved(result),
-            news = next_snapshot_status(&mut self.recorder) => Wake::SnapshotStatus(news),
+            status = next_snapshot_status(&mut self.recorder) => Wake::SnapshotStatus(status),
             request = self.requests.recv() => Wake::Request(request),
             Some(event) = self.user_events.recv(), if takes_events => Wake::UserEvent(event),
             () = self.alarm.wait() => Wake::Tick,
@@ -354,7 +354,7 @@ impl Driver {
                 self.execute_pending_outputs();
             }
             Wake::KeyringSaved(result) => self.handle_key_input(result),
-            Wake::SnapshotStatus(news) => self.handle_node_input(Input::Store(news)),
+            Wake::SnapshotStatus(status) => self.handle_node_input(Input::Store(status)),
             Wake::Request(Some(request)) => self.handle_request(request),
             Wake::Request(None) => self.stop_reason = Some(StopReason::Stopped),
             Wake::UserEvent(QueuedUserEvent {
@@ -579,7 +579,7 @@ impl Driver {
             loop {
                 tokio::select! {
                     () = &mut retry => break,
-                    news = next_snapshot_status(&mut self.recorder) => self.handle_node_input(Input::Store(news)),
+                    status = next_snapshot_status(&mut self.recorder) => self.handle_node_input(Input::Store(status)),
                 }
             }
         }
@@ -595,7 +595,7 @@ enum ReceiveBacklog {
 }
 
 /// Waits for the snapshot recorder's next status report. Never completes without a recorder.
-async fn next_snapshot_status(recorder: &mut Option<Recorder>) -> StoreNews {
+async fn next_snapshot_status(recorder: &mut Option<Recorder>) -> StoreStatus {
     match recorder {
         Some(recorder) => recorder.next_status().await,
         None => std::future::pending().await,

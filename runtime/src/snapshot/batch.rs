@@ -9,7 +9,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use super::runs::{Run, RunId};
-use fyrd_core::node::memory::{Marks, MemberRecord, Memory, Record, SeenEvent};
+use fyrd_core::node::memory::{Marks, MemberRecord, PersistedState, Record, SeenEvent};
 
 /// Changes that are written to the store atomically.
 #[derive(Clone, Debug, Default)]
@@ -39,14 +39,14 @@ pub(super) struct SeenChanges<T> {
 
 impl Batch {
     /// Creates a batch that writes the node's complete state.
-    pub fn of(memory: Memory) -> Self {
+    pub fn of(persisted: PersistedState) -> Self {
         let mut batch = Batch {
-            marks: memory.marks,
+            marks: persisted.marks,
             ..Batch::default()
         };
-        let members = memory.members.into_iter().map(Record::Member);
-        let events = memory.events.into_iter().map(Record::Event);
-        let queries = memory.queries.into_iter().map(Record::Query);
+        let members = persisted.members.into_iter().map(Record::Member);
+        let events = persisted.events.into_iter().map(Record::Event);
+        let queries = persisted.queries.into_iter().map(Record::Query);
         for record in members.chain(events).chain(queries) {
             batch.note(record);
         }

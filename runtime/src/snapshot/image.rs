@@ -11,7 +11,7 @@ use super::batch::{Batch, max_marks};
 use super::codec::{self, Checkpoint, MEMBERS_TREE, RUNS_TREE, TreeChecksum};
 use super::runs::{Run, RunId};
 use fyrd_core::bounds::MAX_MEMBERS;
-use fyrd_core::node::memory::Memory;
+use fyrd_core::node::memory::PersistedState;
 use fyrd_core::serf::lamport::MAX_LTIME;
 use fyrd_core::time::Time;
 
@@ -92,19 +92,19 @@ impl Image {
 
     /// Decodes the state with which a node starts, and counts the invalid entries. Timestamps are clamped to
     /// `now`.
-    pub fn memory(&self, now: Time) -> (Memory, usize) {
-        let mut memory = Memory::default();
+    pub fn persisted_state(&self, now: Time) -> (PersistedState, usize) {
+        let mut persisted = PersistedState::default();
         let mut events: BTreeMap<(u64, u32), (u16, Vec<u8>)> = BTreeMap::new();
         let mut invalid = 0;
 
         for ((tree, key), value) in self.entries.iter().filter(|((tree, _), _)| *tree != RUNS_TREE) {
             if *tree == MEMBERS_TREE {
                 match codec::decode_member(key, value, now) {
-                    Some(member) if memory.members.len() < MAX_MEMBERS => memory.members.push(member),
+                    Some(member) if persisted.members.len() < MAX_MEMBERS => persisted.members.push(member),
                     _ => invalid += 1,
                 }
             } else if let Some(query) = codec::decode_query_key(key) {
-                memory.queries.push(query);
+                persisted.queries.push(query);
             } else if let Some((ltime, place, part)) = codec::decode_event_key(key)
                 && let (parts, joined) = events.entry((ltime, place)).or_default()
                 && *parts == part
@@ -118,13 +118,13 @@ impl Image {
 
         for ((ltime, place), (_, joined)) in events {
             match codec::decode_event(ltime, place, &joined) {
-                Some(event) => memory.events.push(event),
+                Some(event) => persisted.events.push(event),
                 None => invalid += 1,
             }
         }
 
-        self.restore_clocks(&mut memory);
-        (memory, invalid)
+        self.restore_clocks(&mut persisted);
+        (persisted, invalid)
     }
 
     /// Decodes the stored runs of event handlers. A run that cannot be decoded is `None`.
@@ -134,7 +134,7 @@ impl Image {
     }
 
     /// Sets the clocks of `memory`. Each clock must be above all Lamport times in the entries.
-    fn restore_clocks(&self, memory: &mut Memory) {
+    fn restore_clocks(&self, persisted: &mut PersistedState) {
         // Ignore times above the protocol's maximum, which can only come from damage.
         let above = |clock: u64, times: &mut dyn Iterator<Item = u64>| {
             let newest = times.filter(|time| *time <= MAX_LTIME).max();
@@ -144,10 +144,13 @@ impl Image {
         let mut marks = self.checkpoint.marks;
         marks.member = above(
             marks.member,
-            &mut memory.members.iter().map(|member| member.status_ltime),
+            &mut persisted.members.iter().map(|member| member.status_ltime),
         );
-        marks.event = above(marks.event, &mut memory.events.iter().map(|event| event.ltime));
-        marks.query = above(marks.query, &mut memory.queries.iter().map(|(ltime, _)| *ltime));
+        marks.event = above(marks.event, &mut persisted.events.iter().map(|event| event.ltime));
+        marks.query = above(
+            marks.query,
+            &mut persisted.queries.iter().map(|(ltime, _)| *ltime),
+        );
 
         if !self.is_intact {
             // The list of seen events is incomplete, so ignore all events up to the clock. Handling one twice
@@ -155,7 +158,7 @@ impl Image {
             marks.event_floor = marks.event_floor.max(marks.event);
             marks.query_floor = marks.query_floor.max(marks.query);
         }
-        memory.marks = marks;
+        persisted.marks = marks;
     }
 }
 
@@ -188,13 +191,13 @@ mod tests {
             is_intact: true,
             ..Image::default()
         };
-        let mut memory = Memory {
+        let mut persisted = PersistedState {
             queries: vec![(7, 1), (MAX_LTIME + 1, 1), (u64::MAX, 1), (3, 2)],
-            ..Memory::default()
+            ..PersistedState::default()
         };
 
-        image.restore_clocks(&mut memory);
-        let marks = memory.marks;
+        image.restore_clocks(&mut persisted);
+        let marks = persisted.marks;
         assert_eq!((marks.member, marks.event, marks.query), (0, 5, 8));
     }
 
@@ -231,7 +234,7 @@ mod tests {
             payload: [].into(),
         }));
         let mut image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
-        assert_eq!(image.memory(Time::ZERO).1, 0);
+        assert_eq!(image.persisted_state(Time::ZERO).1, 0);
 
         for event in image.entries.values_mut() {
             *event = IVec::default();
@@ -239,7 +242,7 @@ mod tests {
         for tree in [MEMBERS_TREE, codec::SEEN_TREE] {
             image.entries.insert((tree, "?".into()), "?".into());
         }
-        assert_eq!(image.memory(Time::ZERO).1, 3);
+        assert_eq!(image.persisted_state(Time::ZERO).1, 3);
     }
 
     #[test]
@@ -261,6 +264,6 @@ mod tests {
 
         image.entries.pop_first();
         assert!(!image.entries.is_empty());
-        assert_eq!(image.memory(Time::ZERO).0.events, []);
+        assert_eq!(image.persisted_state(Time::ZERO).0.events, []);
     }
 }

@@ -1,6 +1,6 @@
 //! The snapshot: the state that a node needs after a restart (docs/internals/storage.md#the-snapshot).
 //!
-//! [`open`] locks and reads the snapshot before any socket opens. It returns the [`Memory`] from which the
+//! [`open`] locks and reads the snapshot before any socket opens. It returns the [`PersistedState`] from which the
 //! node starts, and the [`Recorder`] for later changes. The driver owns the recorder, which never blocks. A
 //! writer thread saves the records in batches, first to the store and then to the log, and the recorder
 //! reports which of them are on disk ([`Recorder::next_status`]). If the disk fails, recording stops, but the node
@@ -44,7 +44,7 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use fyrd_core::node::memory::Memory;
+use fyrd_core::node::memory::PersistedState;
 use fyrd_core::time::Time;
 
 use crate::panics::supervise_thread;
@@ -80,7 +80,7 @@ pub struct SnapshotConfig {
 #[derive(Clone, Debug, Default)]
 pub struct Loaded {
     /// The state with which the node starts. The members exclude this node, and no `since` is in the future.
-    pub memory: Memory,
+    pub memory: PersistedState,
     /// True if the last run ended with a graceful leave.
     pub left: bool,
     /// True if a node with another name has written the snapshot.
@@ -101,7 +101,7 @@ pub struct Loaded {
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
     /// The state from which a node would continue. It includes members that the node would forget after a leave.
-    pub memory: Memory,
+    pub memory: PersistedState,
     /// True if the last run ended with a graceful leave.
     pub left: bool,
     /// The name of the node that wrote the snapshot.
@@ -183,9 +183,9 @@ pub fn read_log(bytes: &[u8], now: Time) -> Option<Contents> {
 }
 
 fn contents(image: image::Image, now: Time) -> Contents {
-    let (memory, unreadable) = image.memory(now);
+    let (persisted, unreadable) = image.persisted_state(now);
     Contents {
-        memory,
+        memory: persisted,
         left: image.left,
         node: image.owner.node,
         identity: image.owner.identity,

@@ -19,7 +19,7 @@ use super::mailbox::{Backlog, Mailbox};
 use super::worker::{Failure, Progress};
 use crate::clock;
 use fyrd_core::bounds::MAX_MEMBERS;
-use fyrd_core::node::StoreNews;
+use fyrd_core::node::StoreStatus;
 use fyrd_core::node::memory::{Commit, Marks, MemberRecord, Record};
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
@@ -253,23 +253,23 @@ impl Recorder {
     }
 
     /// Waits for the next status report for the node. Cancel safe.
-    pub async fn next_status(&mut self) -> StoreNews {
+    pub async fn next_status(&mut self) -> StoreStatus {
         loop {
-            if let Some(news) = self.poll_status() {
-                return news;
+            if let Some(status) = self.poll_status() {
+                return status;
             }
             // An error means that the thread has ended.
             if self.progress.changed().await.is_err() {
                 if self.reported_healthy {
                     self.reported_healthy = false;
-                    return StoreNews::Fails;
+                    return StoreStatus::Fails;
                 }
                 return std::future::pending().await;
             }
         }
     }
 
-    fn poll_status(&mut self) -> Option<StoreNews> {
+    fn poll_status(&mut self) -> Option<StoreStatus> {
         let drops_records = self.drops_records();
         let (stored_commit, epoch) = {
             let progress = self.progress.borrow_and_update();
@@ -278,12 +278,12 @@ impl Recorder {
 
         if stored_commit > self.reported_commit {
             self.reported_commit = stored_commit;
-            return Some(StoreNews::Stored(stored_commit));
+            return Some(StoreStatus::Stored(stored_commit));
         }
 
         if drops_records && self.reported_healthy {
             self.reported_healthy = false;
-            return Some(StoreNews::Fails);
+            return Some(StoreStatus::Fails);
         }
 
         if epoch > self.epoch {
@@ -301,7 +301,7 @@ impl Recorder {
                 pending.replaces_store = true;
                 pending.epoch = epoch;
             });
-            return Some(StoreNews::WantsEverything);
+            return Some(StoreStatus::WantsEverything);
         }
         None
     }
@@ -449,12 +449,12 @@ mod tests {
         }
         fixture.recorder.commit(commit(1));
 
-        assert_eq!(fixture.recorder.next_status().await, StoreNews::Fails);
+        assert_eq!(fixture.recorder.next_status().await, StoreStatus::Fails);
         assert!(matches!(fixture.next(true), Task::RequestFullState));
         assert!(matches!(fixture.next(true), Task::Idle));
 
         fixture.progress.send_modify(|progress| progress.epoch += 1);
-        assert_eq!(fixture.recorder.next_status().await, StoreNews::WantsEverything);
+        assert_eq!(fixture.recorder.next_status().await, StoreStatus::WantsEverything);
         assert_eq!(fixture.recorder.poll_status(), None);
 
         fixture.recorder.note(Record::Query((2, 1)));
@@ -472,14 +472,14 @@ mod tests {
         fixture
             .progress
             .send_modify(|progress| progress.fail("full".into()));
-        assert_eq!(fixture.recorder.next_status().await, StoreNews::Fails);
+        assert_eq!(fixture.recorder.next_status().await, StoreStatus::Fails);
         assert_eq!(fixture.recorder.poll_status(), None);
         fixture.recorder.note(Record::Query((1, 1)));
         fixture.recorder.commit(commit(1));
         assert!(matches!(status(&fixture), State::Degraded { .. }) && fixture.pending().is_none());
 
         fixture.progress.send_modify(|progress| progress.epoch += 1);
-        assert_eq!(fixture.recorder.next_status().await, StoreNews::WantsEverything);
+        assert_eq!(fixture.recorder.next_status().await, StoreStatus::WantsEverything);
         fixture.recorder.commit(commit(2));
         let whole = fixture.pending().unwrap();
         assert!(whole.replaces_store && whole.epoch == 2 && whole.batch.len() == 0);
@@ -497,7 +497,7 @@ mod tests {
         );
 
         drop(fixture.progress);
-        assert_eq!(fixture.recorder.next_status().await, StoreNews::Fails);
+        assert_eq!(fixture.recorder.next_status().await, StoreStatus::Fails);
         fixture.recorder.finish(Duration::from_secs(60)).await;
     }
 
@@ -511,7 +511,7 @@ mod tests {
         assert!(fixture.pending().unwrap().batch.left);
 
         fixture.progress.send_modify(|progress| progress.epoch += 1);
-        assert_eq!(fixture.recorder.poll_status(), Some(StoreNews::WantsEverything));
+        assert_eq!(fixture.recorder.poll_status(), Some(StoreStatus::WantsEverything));
         fixture.recorder.commit(commit(2));
         assert!(fixture.pending().unwrap().batch.left);
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use super::error::os_error_message;
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::MAX_MEMBERS;
-use fyrd_core::node::memory::{Marks, MemberRecord, Memory};
+use fyrd_core::node::memory::{Marks, MemberRecord, PersistedState};
 use fyrd_core::serf::lamport::MAX_LTIME;
 use fyrd_core::serf::{MemberStatus, Tags, tags};
 use fyrd_core::swim::members::Facts;
@@ -54,7 +54,7 @@ pub struct ReadOptions<'a> {
 pub struct Imported {
     /// The state with which the node starts. The newest member comes first. Only the name and address of each
     /// member are known; its `since` is `now`, minus one nanosecond for each member before it.
-    pub memory: Memory,
+    pub memory: PersistedState,
     /// True if the node's last run ended with a graceful leave.
     pub left: bool,
     /// The number of recognised lines, without comments.
@@ -309,10 +309,10 @@ pub struct Exported {
 
 /// Writes the live members, oldest first, and the clocks. After a leave, the line `leave` comes before the
 /// clocks, so that Serf forgets the members, as after any leave, but does not handle old events again.
-pub fn write(memory: &Memory, left: bool) -> Exported {
+pub fn write(persisted: &PersistedState, left: bool) -> Exported {
     let present =
         |member: &&MemberRecord| matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving);
-    let mut members: Vec<&MemberRecord> = memory.members.iter().filter(present).collect();
+    let mut members: Vec<&MemberRecord> = persisted.members.iter().filter(present).collect();
     members.sort_by(|a, b| (a.since, &a.facts.name).cmp(&(b.since, &b.facts.name)));
 
     let mut text = String::new();
@@ -329,9 +329,9 @@ pub fn write(memory: &Memory, left: bool) -> Exported {
         text.push_str("leave\n");
     }
 
-    let marks = &memory.marks;
-    let events = memory.events.iter().map(|event| event.ltime).max();
-    let queries = memory.queries.iter().map(|(ltime, _)| *ltime).max();
+    let marks = &persisted.marks;
+    let events = persisted.events.iter().map(|event| event.ltime).max();
+    let queries = persisted.queries.iter().map(|(ltime, _)| *ltime).max();
     for (clock, seen) in [
         ("clock", marks.member.saturating_sub(1)),
         ("event-clock", last_seen(events, marks.event, marks.event_floor)),
@@ -588,7 +588,7 @@ mod tests {
 
     #[test]
     fn the_export_lists_live_members_and_clocks_in_serfs_format() {
-        let memory = Memory {
+        let persisted = PersistedState {
             marks: Marks {
                 incarnation: 3,
                 member: 12,
@@ -605,15 +605,15 @@ mod tests {
                 record("two\nlines", MemberStatus::Alive, 1),
                 record("old", MemberStatus::Alive, 10),
             ],
-            ..Memory::default()
+            ..PersistedState::default()
         };
         let here = "alive: old 10.0.0.1:7946\nalive: two words 10.0.0.1:7946\nalive: new 10.0.0.1:7946\n";
         let clocks = "clock: 11\nevent-clock: 7\nquery-clock: 0\n";
 
-        let exported = write(&memory, false);
+        let exported = write(&persisted, false);
         assert_eq!(exported.text, format!("{here}{clocks}"));
         assert_eq!(exported.left_out, ["two\nlines".into()]);
-        assert_eq!(write(&memory, true).text, format!("{here}leave\n{clocks}"));
+        assert_eq!(write(&persisted, true).text, format!("{here}leave\n{clocks}"));
 
         let seen = |ltime| SeenEvent {
             ltime,
@@ -626,18 +626,18 @@ mod tests {
             query: 70,
             ..Marks::default()
         };
-        let reserved = Memory {
+        let reserved = PersistedState {
             marks,
             events: vec![seen(5), seen(6), seen(4)],
             queries: vec![(3, 9)],
-            ..Memory::default()
+            ..PersistedState::default()
         };
         assert_eq!(
             write(&reserved, false).text,
             "clock: 0\nevent-clock: 6\nquery-clock: 3\n"
         );
 
-        let none = write(&Memory::default(), false);
+        let none = write(&PersistedState::default(), false);
         assert_eq!(none.text, "clock: 0\nevent-clock: 0\nquery-clock: 0\n");
     }
 
@@ -658,19 +658,19 @@ mod tests {
         ) {
             let names: Vec<String> = names.into_iter().collect();
             let members = names.iter().enumerate();
-            let memory = Memory {
+            let persisted = PersistedState {
                 marks: Marks { incarnation: 0, member: times[0], event: times[1], query: times[2],
                     event_floor: times[1], query_floor: times[2] },
                 members: members.map(|(i, name)| record(name, MemberStatus::Alive, i as u64)).collect(),
-                ..Memory::default()
+                ..PersistedState::default()
             };
 
-            let exported = write(&memory, left);
+            let exported = write(&persisted, left);
             let reading = ReadOptions { rejoin_after_leave: true, ..ReadOptions::default() };
             let imported = parse(exported.text.as_bytes(), reading);
 
             prop_assert_eq!(&imported.warnings, &Warnings::default());
-            prop_assert_eq!(imported.memory.marks, memory.marks);
+            prop_assert_eq!(imported.memory.marks, persisted.marks);
             prop_assert_eq!(imported.left, left);
             let read: Vec<&str> = imported.memory.members.iter().rev().map(|m| &*m.facts.name).collect();
             prop_assert_eq!(read, names);
@@ -688,10 +688,10 @@ mod tests {
 
     #[test]
     fn a_member_without_a_name_is_not_exported() {
-        let memory = Memory {
+        let persisted = PersistedState {
             members: vec![record("", MemberStatus::Alive, 1)],
-            ..Memory::default()
+            ..PersistedState::default()
         };
-        assert_eq!(write(&memory, false).left_out, ["".into()]);
+        assert_eq!(write(&persisted, false).left_out, ["".into()]);
     }
 }

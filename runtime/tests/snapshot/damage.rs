@@ -53,31 +53,33 @@ fn damage_random_file(rng: &mut Xoshiro256PlusPlus, path: &Path) -> String {
 
 /// Opens a damaged snapshot, and asserts that nothing is lost and recording continues. Returns whether the store was
 /// set aside.
-fn assert_recovers(path: &Path, states: &[Memory], what: &str) -> bool {
+fn assert_recovers(path: &Path, states: &[PersistedState], what: &str) -> bool {
     let started = Instant::now();
     let (loaded, mut recorder) = open(path);
     // Opening times out after 60 s if sled hangs. A busy machine may need a few seconds.
     assert!(started.elapsed() < Duration::from_secs(50), "{what}: too long");
 
-    let memory = sorted(loaded.memory);
-    assert_eq!(Some(&memory), states.last(), "{what}: {:?}", loaded.warnings);
+    let persisted = sorted(loaded.memory);
+    assert_eq!(Some(&persisted), states.last(), "{what}: {:?}", loaded.warnings);
     if let Some(aside) = &loaded.set_aside {
         assert!(aside.is_dir(), "{what}");
         assert!(!loaded.warnings.is_empty(), "{what}");
     }
 
     let above = |mark: u64, seen: Option<u64>| seen.is_none_or(|seen| mark > seen);
-    let marks_now = memory.marks;
+    let marks_now = persisted.marks;
     assert!(
         above(
             marks_now.event,
-            memory.events.iter().map(|event| event.ltime).max()
-        ) && above(marks_now.query, memory.queries.iter().map(|query| query.0).max())
-            && above(
-                marks_now.member,
-                memory.members.iter().map(|member| member.status_ltime).max()
-            ),
-        "{what}: a clock behind what was seen: {memory:?}"
+            persisted.events.iter().map(|event| event.ltime).max()
+        ) && above(
+            marks_now.query,
+            persisted.queries.iter().map(|query| query.0).max()
+        ) && above(
+            marks_now.member,
+            persisted.members.iter().map(|member| member.status_ltime).max()
+        ),
+        "{what}: a clock behind what was seen: {persisted:?}"
     );
 
     block_on(async {
@@ -90,7 +92,7 @@ fn assert_recovers(path: &Path, states: &[Memory], what: &str) -> bool {
     assert_eq!(again.set_aside, None, "{what}");
     assert_eq!(again.memory.marks, marks(1_000), "{what}");
     assert_eq!(again.memory.members.len(), {
-        let held = memory.members.iter();
+        let held = persisted.members.iter();
         held.filter(|member| &*member.facts.name != "later").count() + 1
     });
     block_on(finish(recorder));
@@ -146,8 +148,8 @@ fn data_loss_is_logged_if_both_store_and_log_are_damaged() {
         }
 
         let (loaded, recorder) = open(&damaged);
-        let memory = sorted(loaded.memory);
-        if memory != *last {
+        let persisted = sorted(loaded.memory);
+        if persisted != *last {
             lost += 1;
             let has_warned = loaded.warnings.iter().any(|line| line.contains("were recovered"));
             assert!(has_warned, "case {case}: {:?}", loaded.warnings);
@@ -157,7 +159,7 @@ fn data_loss_is_logged_if_both_store_and_log_are_damaged() {
         let (again, recorder) = open(&damaged);
         assert_eq!(
             (again.warnings.len(), sorted(again.memory)),
-            (0, memory),
+            (0, persisted),
             "case {case}"
         );
         block_on(finish(recorder));

@@ -13,8 +13,10 @@ use std::time::{Duration, Instant};
 
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP};
-use fyrd_core::node::memory::{Commit, Keeper, Marks, MemberRecord, Memory, Record, SeenEvent};
-use fyrd_core::node::{NodeConfig, StoreNews};
+use fyrd_core::node::memory::{
+    Commit, InMemoryStore, Marks, MemberRecord, PersistedState, Record, SeenEvent,
+};
+use fyrd_core::node::{NodeConfig, StoreStatus};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::serf::lamport::{MAX_LTIME, MAX_LTIME_STEP};
 use fyrd_core::swim::members::Facts;
@@ -100,11 +102,11 @@ fn marks(step: u64) -> Marks {
     }
 }
 
-fn sorted(mut memory: Memory) -> Memory {
-    memory.members.sort_by(|a, b| a.facts.name.cmp(&b.facts.name));
-    memory.events.sort_by_key(|event| (event.ltime, event.place));
-    memory.queries.sort();
-    memory
+fn sorted(mut persisted: PersistedState) -> PersistedState {
+    persisted.members.sort_by(|a, b| a.facts.name.cmp(&b.facts.name));
+    persisted.events.sort_by_key(|event| (event.ltime, event.place));
+    persisted.queries.sort();
+    persisted
 }
 
 /// Commits the pending records with these clocks, and returns the commit's number.
@@ -130,7 +132,7 @@ async fn commit_and_flush(recorder: &mut Recorder, marks: Marks) {
         hurry: true,
     });
 
-    let stored = async { while recorder.next_status().await != StoreNews::Stored(number) {} };
+    let stored = async { while recorder.next_status().await != StoreStatus::Stored(number) {} };
     let in_time = tokio::time::timeout(TIMEOUT, stored).await.is_ok();
     assert!(in_time, "never flushed: {:?}", recorder.watch().status());
 }
@@ -151,7 +153,7 @@ fn a_restart_restores_the_recorded_state() {
     let (_directory, path) = temp_snapshot_path();
     block_on(async {
         let (loaded, mut recorder) = open(&path);
-        assert_eq!(loaded.memory, Memory::default());
+        assert_eq!(loaded.memory, PersistedState::default());
         assert_eq!(recorder.watch().status().state, State::Recording);
 
         for record in [
@@ -184,7 +186,7 @@ fn a_restart_restores_the_recorded_state() {
         assert_eq!(watch.status().flushes, flushes + 1, "an end flushes once");
 
         let (loaded, recorder) = open(&path);
-        let expected = Memory {
+        let expected = PersistedState {
             marks: marks(20),
             members: vec![member("b", 11)],
             events: vec![event(5, 0, 0), event(5, 1, 100)],
@@ -280,7 +282,7 @@ fn an_unrelated_file_at_the_path_blocks_recording_but_not_startup() {
 
     block_on(async {
         let (loaded, mut recorder) = open(&path);
-        assert_eq!(loaded.memory, Memory::default());
+        assert_eq!(loaded.memory, PersistedState::default());
         let watch = recorder.watch();
         let State::Degraded { reason, .. } = watch.status().state else {
             panic!("it records")
@@ -303,7 +305,7 @@ async fn wait_for_recovery(recorder: &mut Recorder, marks: Marks) {
     let watch = recorder.watch();
     let recovered = async {
         while watch.status().durable != marks || watch.status().state != State::Recording {
-            if recorder.next_status().await == StoreNews::WantsEverything {
+            if recorder.next_status().await == StoreStatus::WantsEverything {
                 commit(recorder, marks, false);
             }
         }
@@ -523,7 +525,7 @@ fn clocks_beyond_the_protocol_limit_are_restored() {
 
     let (loaded, recorder) = open(&path);
     assert_eq!(loaded.warnings, [] as [&str; 0]);
-    let expected = Memory {
+    let expected = PersistedState {
         marks,
         members: vec![peer],
         events: vec![seen],
@@ -563,9 +565,9 @@ fn collect_files(path: &Path, files: &mut Vec<PathBuf>) {
 }
 
 /// Writes a snapshot in many flushes, and returns the expected state after each.
-fn write_history(path: &Path) -> Vec<Memory> {
-    let mut keeper = Keeper::default();
-    let mut states = vec![Memory::default()];
+fn write_history(path: &Path) -> Vec<PersistedState> {
+    let mut store = InMemoryStore::default();
+    let mut states = vec![PersistedState::default()];
     block_on(async {
         let (_, mut recorder) = open(path);
         for step in 1..=40_u64 {
@@ -581,12 +583,12 @@ fn write_history(path: &Path) -> Vec<Memory> {
             }
 
             for record in records {
-                keeper.apply(record.clone());
+                store.apply(record.clone());
                 recorder.note(record);
             }
-            keeper.mark(marks(step));
+            store.mark(marks(step));
             commit_and_flush(&mut recorder, marks(step)).await;
-            states.push(sorted(keeper.memory()));
+            states.push(sorted(store.persisted_state()));
         }
         finish(recorder).await;
     });

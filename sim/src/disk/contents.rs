@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fyrd_core::node::memory::{Keeper, Marks, MemberRecord, Memory, Record};
+use fyrd_core::node::memory::{InMemoryStore, Marks, MemberRecord, PersistedState, Record};
 
 /// Members by name.
 pub(crate) type CommonMembers = Arc<BTreeMap<Arc<str>, MemberRecord>>;
@@ -13,7 +13,7 @@ pub(super) struct Contents {
     common: CommonMembers,
     /// The common members that this disk does not have, or for which `own` has another record.
     replaced: BTreeSet<Arc<str>>,
-    own: Keeper,
+    own: InMemoryStore,
 }
 
 impl Contents {
@@ -47,14 +47,14 @@ impl Contents {
         self.own.apply(record);
     }
 
-    pub fn memory(&self) -> Memory {
-        let mut memory = self.own.memory();
+    pub fn persisted_state(&self) -> PersistedState {
+        let mut persisted = self.own.persisted_state();
         let common = self
             .common
             .iter()
             .filter(|(name, _)| !self.replaced.contains(*name));
-        memory.members.extend(common.map(|(_, member)| member.clone()));
-        memory.members.sort_by(|a, b| a.facts.name.cmp(&b.facts.name));
-        memory
+        persisted.members.extend(common.map(|(_, member)| member.clone()));
+        persisted.members.sort_by(|a, b| a.facts.name.cmp(&b.facts.name));
+        persisted
     }
 }

@@ -17,7 +17,7 @@ use crate::transport::{Plaintext, open_stream};
 use fyrd_core::endpoint::Output;
 use fyrd_core::envelope::Envelope;
 use fyrd_core::node::memory::Record;
-use fyrd_core::node::{Effect, Input, LocalAddress, StoreNews};
+use fyrd_core::node::{Effect, Input, LocalAddress, StoreStatus};
 use fyrd_core::rotation::Plan;
 use fyrd_core::serf::Event;
 use fyrd_core::wire::{
@@ -268,7 +268,7 @@ fn apply_to_effect(host: &mut Host, net: &mut Net, effect: Effect) -> Option<Eff
         Effect::Commit(_) if host.faults.has(Fault::SkipCommits(id)) => None,
         Effect::Commit(commit) if host.faults.has(Fault::SayStored(id)) => {
             host.apply_effect(net, effect);
-            host.handle_input(net, Input::Store(StoreNews::Stored(commit.number)));
+            host.handle_input(net, Input::Store(StoreStatus::Stored(commit.number)));
             None
         }
         effect => Some(effect),

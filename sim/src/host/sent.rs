@@ -7,7 +7,7 @@ use super::Host;
 use crate::HostId;
 use crate::net::Net;
 use fyrd_core::node::CommandId;
-use fyrd_core::node::memory::{Memory, SeenEvent};
+use fyrd_core::node::memory::{PersistedState, SeenEvent};
 use fyrd_core::serf::{Answer, Command, Event, MemberStatus};
 use fyrd_core::time::Time;
 
@@ -74,13 +74,13 @@ impl Log {
 
 impl Host {
     /// Logs a start from this snapshot.
-    pub(super) fn note_start(&mut self, net: &Net, memory: &Memory) {
-        let mut members = memory.members.iter();
+    pub(super) fn note_start(&mut self, net: &Net, persisted: &PersistedState) {
+        let mut members = persisted.members.iter();
         let start = Start {
             at: net.now,
             local_time: self.clock(net),
-            restored: memory.events.clone(),
-            event_floor: memory.marks.event_floor,
+            restored: persisted.events.clone(),
+            event_floor: persisted.marks.event_floor,
             expects_to_rejoin: members.any(|member| *member.facts.name != *self.name()),
         };
         self.sent.starts.push(start);

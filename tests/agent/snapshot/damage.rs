@@ -57,11 +57,15 @@ fn event_time(agent: &Agent) -> u64 {
 
 /// Names of the events and members in the snapshot of an agent that does not run.
 fn stored(path: &Path) -> (BTreeSet<String>, BTreeSet<String>) {
-    let memory = snapshot::read(path)
+    let persisted = snapshot::read(path)
         .unwrap_or_else(|error| panic!("{error}"))
         .memory;
-    let events = memory.events.iter().map(|event| event.name.to_string()).collect();
-    let members = memory
+    let events = persisted
+        .events
+        .iter()
+        .map(|event| event.name.to_string())
+        .collect();
+    let members = persisted
         .members
         .iter()
         .map(|member| member.facts.name.to_string())

@@ -10,8 +10,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use fyrd_core::node::StoreNews;
-use fyrd_core::node::memory::{Commit, Marks, Memory, Record, SeenEvent};
+use fyrd_core::node::StoreStatus;
+use fyrd_core::node::memory::{Commit, Marks, PersistedState, Record, SeenEvent};
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -76,9 +76,9 @@ async fn store(recorder: &mut Recorder, ltime: u64) -> bool {
     let output = tokio::time::timeout(TIMEOUT, async {
         loop {
             match recorder.next_status().await {
-                StoreNews::Stored(number) if number >= ltime => return true,
-                StoreNews::Stored(_) => {}
-                StoreNews::Fails | StoreNews::WantsEverything => return false,
+                StoreStatus::Stored(number) if number >= ltime => return true,
+                StoreStatus::Stored(_) => {}
+                StoreStatus::Fails | StoreStatus::WantsEverything => return false,
             }
         }
     });
@@ -87,17 +87,17 @@ async fn store(recorder: &mut Recorder, ltime: u64) -> bool {
 
 /// Asserts that the loaded state has all clocks and events up to this Lamport time.
 #[track_caller]
-fn assert_complete_up_to(memory: &Memory, ltime: u64, what: &str) {
+fn assert_complete_up_to(persisted: &PersistedState, ltime: u64, what: &str) {
     // Nothing has happened at time 1.
     if ltime == 1 {
         return;
     }
     assert!(
-        memory.marks.cover(&marks(ltime)),
+        persisted.marks.cover(&marks(ltime)),
         "{what}: {:?} instead of {ltime}",
-        memory.marks
+        persisted.marks
     );
-    let known: BTreeSet<u64> = memory.events.iter().map(|event| event.ltime + 1).collect();
+    let known: BTreeSet<u64> = persisted.events.iter().map(|event| event.ltime + 1).collect();
     let missing: Vec<u64> = (2..=ltime).filter(|ltime| !known.contains(ltime)).collect();
     assert!(missing.is_empty(), "{what}: events {missing:?} are missing");
 }

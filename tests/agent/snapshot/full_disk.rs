@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use fyrd_core::node::StoreNews;
-use fyrd_core::node::memory::{Commit, Keeper, Marks, Record, SeenEvent};
+use fyrd_core::node::StoreStatus;
+use fyrd_core::node::memory::{Commit, InMemoryStore, Marks, Record, SeenEvent};
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 
@@ -68,7 +68,7 @@ fn marks(ltime: u64) -> Marks {
 /// Acts as the driver: gives records to the recorder, and all of them when it asks for everything.
 struct FakeDriver {
     recorder: Recorder,
-    keeper: Keeper,
+    store: InMemoryStore,
     ltime: u64,
     commits: u64,
 }
@@ -76,17 +76,17 @@ struct FakeDriver {
 impl FakeDriver {
     fn open(path: &Path) -> FakeDriver {
         let (loaded, recorder) = snapshot::open(settings(path), NOW).unwrap();
-        let mut keeper = Keeper::default();
-        let memory = loaded.memory;
-        memory
+        let mut store = InMemoryStore::default();
+        let persisted = loaded.memory;
+        persisted
             .events
             .into_iter()
-            .for_each(|event| keeper.apply(Record::Event(event)));
-        keeper.mark(memory.marks);
+            .for_each(|event| store.apply(Record::Event(event)));
+        store.mark(persisted.marks);
         FakeDriver {
             recorder,
-            keeper,
-            ltime: memory.marks.event,
+            store,
+            ltime: persisted.marks.event,
             commits: 0,
         }
     }
@@ -105,10 +105,10 @@ impl FakeDriver {
             records.push(Record::ForgetEvents(self.ltime - 100));
         }
         for record in records {
-            self.keeper.apply(record.clone());
+            self.store.apply(record.clone());
             self.recorder.note(record);
         }
-        self.keeper.mark(marks(self.ltime));
+        self.store.mark(marks(self.ltime));
         self.commit();
     }
 
@@ -122,9 +122,9 @@ impl FakeDriver {
         });
     }
 
-    fn handle_store_update(&mut self, news: StoreNews) {
-        if news == StoreNews::WantsEverything {
-            for event in self.keeper.memory().events {
+    fn handle_store_update(&mut self, status: StoreStatus) {
+        if status == StoreStatus::WantsEverything {
+            for event in self.store.persisted_state().events {
                 self.recorder.note(Record::Event(event));
             }
             self.commit();
@@ -149,7 +149,7 @@ impl FakeDriver {
             let status = self.recorder.watch().status();
             assert!(Instant::now() < until, "not {what}: {status:?}");
             tokio::select! {
-                news = self.recorder.next_status() => self.handle_store_update(news),
+                status = self.recorder.next_status() => self.handle_store_update(status),
                 () = tokio::time::sleep(Duration::from_millis(20)) => {}
             }
         }
@@ -244,7 +244,10 @@ fn recording_resumes_when_the_disk_recovers() {
             driver.wait_until_stored().await;
         }
         driver.recorder.finish(TIMEOUT).await;
-        assert_eq!(snapshot::read(&path).unwrap().memory, driver.keeper.memory());
+        assert_eq!(
+            snapshot::read(&path).unwrap().memory,
+            driver.store.persisted_state()
+        );
     });
 }
 
@@ -269,21 +272,24 @@ fn a_start_on_a_full_disk_loads_the_state_and_records_once_there_is_room() {
         }
         driver.wait_until_stored().await;
         driver.recorder.finish(TIMEOUT).await;
-        let before = driver.keeper.memory();
+        let before = driver.store.persisted_state();
 
         fill(&filler);
         let mut driver = FakeDriver::open(&path);
-        assert_eq!(driver.keeper.memory(), before);
+        assert_eq!(driver.store.persisted_state(), before);
         driver.write_until_failure().await;
         fs::remove_file(&filler).unwrap();
         driver.wait_until_stored().await;
         driver.recorder.finish(TIMEOUT).await;
-        assert_eq!(snapshot::read(&path).unwrap().memory, driver.keeper.memory());
+        assert_eq!(
+            snapshot::read(&path).unwrap().memory,
+            driver.store.persisted_state()
+        );
 
         let mount = disk.to_str().unwrap();
         run("mount", &["-o", "remount,ro", mount]);
         let read_only = FakeDriver::open(&path);
-        assert_eq!(read_only.keeper.memory(), driver.keeper.memory());
+        assert_eq!(read_only.store.persisted_state(), driver.store.persisted_state());
         assert!(!read_only.is_recording());
         assert_eq!(degraded_reason(&read_only), "read-only file system");
         // A new snapshot starts there as well.
@@ -330,14 +336,21 @@ fn a_store_with_a_missing_or_damaged_log_is_read_on_a_full_disk() {
             fill(&filler);
 
             let mut next = FakeDriver::open(&path);
-            assert_eq!(next.keeper.memory(), driver.keeper.memory(), "{damage}");
+            assert_eq!(
+                next.store.persisted_state(),
+                driver.store.persisted_state(),
+                "{damage}"
+            );
             assert_eq!(degraded_reason(&next), "no space left on device", "{damage}");
 
             fs::remove_file(&filler).unwrap();
             next.record_event();
             next.wait_until_stored().await;
             next.recorder.finish(TIMEOUT).await;
-            assert_eq!(snapshot::read(&path).unwrap().memory, next.keeper.memory());
+            assert_eq!(
+                snapshot::read(&path).unwrap().memory,
+                next.store.persisted_state()
+            );
             fs::remove_dir_all(&path).unwrap();
         });
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually, wait_all_alive, wait_for_statuses};
 use fyrd_core::addr::RawAddr;
-use fyrd_core::node::memory::{Marks, MemberRecord, Memory, SeenEvent};
+use fyrd_core::node::memory::{Marks, MemberRecord, PersistedState, SeenEvent};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
@@ -103,7 +103,7 @@ fn snapshots_written_by_serf_are_parsed() {
 }
 
 /// The state of an agent that knew `peer`, and has handled the event with the Lamport time `seen`.
-fn memory(peer: &Agent, seen: u64) -> Memory {
+fn persisted_state(peer: &Agent, seen: u64) -> PersistedState {
     let peer_addr: std::net::SocketAddr = peer.address().parse().unwrap();
     let member = |name: &str, port, status, since| MemberRecord {
         facts: Arc::new(Facts {
@@ -119,7 +119,7 @@ fn memory(peer: &Agent, seen: u64) -> Memory {
         since: Time::from_nanos(since),
     };
 
-    Memory {
+    PersistedState {
         marks: Marks {
             incarnation: 7,
             member: 40,
@@ -144,10 +144,14 @@ fn memory(peer: &Agent, seen: u64) -> Memory {
 }
 
 /// Starts Serf on an export of this state.
-fn start_serf_from_export(memory: &Memory, left: bool, flags: &[&str]) -> (Agent, tempfile::TempDir) {
+fn start_serf_from_export(
+    persisted: &PersistedState,
+    left: bool,
+    flags: &[&str],
+) -> (Agent, tempfile::TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("exported");
-    fs::write(&path, serf_text::write(memory, left).text).unwrap();
+    fs::write(&path, serf_text::write(persisted, left).text).unwrap();
     let builder = AgentBuilder::new(Kind::Serf, "a").arg(format!("-snapshot={}", path.display()));
     let agent = builder
         .arg("-profile=local")
@@ -188,7 +192,7 @@ fn assert_handles_exactly(agent: &Agent, b: &Agent, missed: &[&str]) {
 #[ignore = "tools"]
 fn serf_resumes_from_an_export() {
     let b = with_events();
-    let (a, _directory) = start_serf_from_export(&memory(&b, 1), false, &[]);
+    let (a, _directory) = start_serf_from_export(&persisted_state(&b, 1), false, &[]);
     wait_all_alive(&[&a, &b]);
     let log = a.log();
     assert!(
@@ -207,7 +211,7 @@ fn serf_resumes_from_an_export() {
 #[ignore = "tools"]
 fn serf_honours_an_exported_leave_and_repeats_no_event() {
     let b = with_events();
-    let (a, _directory) = start_serf_from_export(&memory(&b, 1), true, &[]);
+    let (a, _directory) = start_serf_from_export(&persisted_state(&b, 1), true, &[]);
     a.cli(&["join", "-replay", &b.address()]).success();
     assert!(!a.log().contains("re-join"), "{}", a.log());
     wait_all_alive(&[&a, &b]);
@@ -218,7 +222,7 @@ fn serf_honours_an_exported_leave_and_repeats_no_event() {
 #[ignore = "tools"]
 fn serf_ignores_an_exported_leave_with_rejoin() {
     let b = with_events();
-    let (a, _directory) = start_serf_from_export(&memory(&b, 2), true, &["-rejoin"]);
+    let (a, _directory) = start_serf_from_export(&persisted_state(&b, 2), true, &["-rejoin"]);
     wait_all_alive(&[&a, &b]);
     assert!(
         a.log().contains("Ignoring previous leave in snapshot"),

@@ -114,24 +114,24 @@ pub fn log(input: &[u8]) {
     let Some(contents) = snapshot::read_log(&with_checksums(input), Time::from_nanos(1 << 60)) else {
         return;
     };
-    let memory = &contents.memory;
-    assert!(memory.members.len() <= MAX_MEMBERS.min(input.len()));
-    assert!(memory.events.len() + memory.queries.len() <= input.len());
-    let marks = memory.marks;
+    let persisted = &contents.memory;
+    assert!(persisted.members.len() <= MAX_MEMBERS.min(input.len()));
+    assert!(persisted.events.len() + persisted.queries.len() <= input.len());
+    let marks = persisted.marks;
     assert!(
-        memory
+        persisted
             .members
             .iter()
             .all(|member| member.status_ltime > MAX_LTIME || member.status_ltime < marks.member)
     );
     assert!(
-        memory
+        persisted
             .events
             .iter()
             .all(|event| event.ltime > MAX_LTIME || event.ltime < marks.event)
     );
     assert!(
-        memory
+        persisted
             .queries
             .iter()
             .all(|query| query.0 > MAX_LTIME || query.0 < marks.query)

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use fyrd_core::bounds::MAX_MEMBERS;
 use fyrd_core::node::{
-    Cause, CommandId, Effect, ExchangeId, Failure, Input, Node, NodeConfig, StoreNews, StreamId,
+    Cause, CommandId, Effect, ExchangeId, Failure, Input, Node, NodeConfig, StoreStatus, StreamId,
 };
 use fyrd_core::serf::keyring::{self, KeyBytes, KeyOp};
-use fyrd_core::serf::memory::{Keeper, Marks};
+use fyrd_core::serf::memory::{InMemoryStore, Marks};
 use fyrd_core::serf::{Command, JoinTarget, LookedUp, QueryParams, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
@@ -75,7 +75,7 @@ struct Bench {
     steps: u64,
     udp_limit: usize,
     /// The state that a restart would find.
-    keeper: Keeper,
+    store: InMemoryStore,
     marks: Marks,
     /// True if the node is leaving. From then on, the messages of others only show how they see it go, and
     /// are not recorded.
@@ -171,7 +171,7 @@ impl Bench {
             dialled: Vec::new(),
             steps: 0,
             udp_limit,
-            keeper: Keeper::default(),
+            store: InMemoryStore::default(),
             marks: Marks::default(),
             leaves: false,
             defers: false,
@@ -343,12 +343,12 @@ impl Bench {
                     let looked_up = names.into_iter().map(look_up).collect();
                     self.node.handle(self.now, Input::LookedUp(looked_up));
                 }
-                Effect::Record(record) => self.keeper.apply(record),
+                Effect::Record(record) => self.store.apply(record),
                 Effect::Commit(commit) => {
-                    self.keeper.mark(commit.marks);
+                    self.store.mark(commit.marks);
                     self.leaves |= commit.left;
-                    let news = StoreNews::Stored(commit.number);
-                    self.node.handle(self.now, Input::Store(news));
+                    let status = StoreStatus::Stored(commit.number);
+                    self.node.handle(self.now, Input::Store(status));
                 }
                 Effect::Event(_)
                 | Effect::QueryUpdate(_)
@@ -379,7 +379,7 @@ impl Bench {
             return;
         }
         // The recorded members are the known ones.
-        let recorded = self.keeper.memory().members;
+        let recorded = self.store.persisted_state().members;
         let mut recorded: Vec<_> = recorded
             .iter()
             .map(|record| (&*record.facts.name, record.status))
@@ -395,7 +395,7 @@ impl Bench {
     /// A restart from what is recorded goes on where the node was.
     fn restart(self) {
         let config = NodeConfig {
-            memory: self.keeper.memory(),
+            memory: self.store.persisted_state(),
             ..config_of(local(), 8)
         };
         let again = Node::new(config, self.now).expect("a right configuration");

@@ -79,8 +79,8 @@ impl Fixture {
         self.step(vec![send("heard")])
     }
 
-    fn handle_store(&mut self, news: StoreNews) -> Vec<String> {
-        self.hold.handle_store(news);
+    fn handle_store(&mut self, status: StoreStatus) -> Vec<String> {
+        self.hold.handle_store(status);
         self.step(Vec::new())
     }
 
@@ -133,7 +133,7 @@ fn in_large_cluster() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.live = 400;
     assert_eq!(fixture.step(vec![forget_member("first")]), ["record"]);
-    fixture.handle_store(StoreNews::Stored(1));
+    fixture.handle_store(StoreStatus::Stored(1));
     fixture
 }
 
@@ -181,9 +181,9 @@ fn a_member_clock_sent_while_the_disk_is_slow_is_committed_at_once() {
     fixture.member_clock += 1;
     assert_eq!(fixture.step(vec![reply(1)]), ["reply 1"]);
     assert_eq!((fixture.commit.number, fixture.commit.marks.member), (3, 1));
-    fixture.handle_store(StoreNews::Stored(2));
+    fixture.handle_store(StoreStatus::Stored(2));
     assert!(!fixture.hold.are_sent_clocks_stored());
-    fixture.handle_store(StoreNews::Stored(3));
+    fixture.handle_store(StoreStatus::Stored(3));
     assert!(fixture.hold.are_sent_clocks_stored());
 }
 
@@ -209,9 +209,9 @@ fn deferred_records_are_bounded() {
 fn a_rebuilt_store_gets_no_deferred_records_from_before_the_failure() {
     let mut fixture = in_large_cluster();
     fixture.step(vec![forget_member("outdated")]);
-    fixture.handle_store(StoreNews::Fails);
+    fixture.handle_store(StoreStatus::Fails);
     assert_eq!(fixture.hold.deadline(), None);
-    fixture.hold.handle_store(StoreNews::WantsEverything);
+    fixture.hold.handle_store(StoreStatus::WantsEverything);
     assert_eq!(fixture.step(vec![forget_member("current")]), ["record"]);
     assert_eq!(fixture.commit.number, 2);
 }
@@ -228,8 +228,8 @@ fn datagrams_wait_only_until_locally_broadcast_lamport_times_are_persisted() {
             (number, number)
         );
     }
-    assert_eq!(fixture.handle_store(StoreNews::Stored(1)), ["one"]);
-    assert_eq!(fixture.handle_store(StoreNews::Stored(3)), ["two", "three"]);
+    assert_eq!(fixture.handle_store(StoreStatus::Stored(1)), ["one"]);
+    assert_eq!(fixture.handle_store(StoreStatus::Stored(3)), ["two", "three"]);
     assert_eq!(fixture.receive_and_forward(), ["heard"], "others have said it");
     assert!(!fixture.commit.hurry, "nobody waits");
     assert!(fixture.hold.are_sent_clocks_stored());
@@ -249,7 +249,10 @@ fn stream_messages_wait_until_received_lamport_times_are_persisted_too() {
         Commit { hurry, ..told },
         "it was not urgent before"
     );
-    assert_eq!(fixture.handle_store(StoreNews::Stored(1)), ["reply 7", "dial 8"]);
+    assert_eq!(
+        fixture.handle_store(StoreStatus::Stored(1)),
+        ["reply 7", "dial 8"]
+    );
     assert!(!fixture.hold.holds_reply(StreamId(7)));
     assert_eq!(fixture.step(vec![reply(9)]), ["reply 9"]);
 }
@@ -261,7 +264,7 @@ fn a_sync_request_waits_for_records_even_if_no_clock_changed() {
     assert_eq!(fixture.step(vec![forget_member("somebody")]), ["record"]);
     assert_eq!(fixture.settle(1), NOTHING);
     assert!(fixture.commit.hurry);
-    assert_eq!(fixture.handle_store(StoreNews::Stored(1)), ["done 1"]);
+    assert_eq!(fixture.handle_store(StoreStatus::Stored(1)), ["done 1"]);
     assert_eq!(fixture.settle(2), ["done 2"], "nothing is new");
 }
 
@@ -289,13 +292,13 @@ fn after_a_disk_timeout_output_is_not_delayed_again_until_the_disk_catches_up() 
     assert_eq!(fixture.step(vec![reply(1)]), ["reply 1"]);
     assert_eq!(fixture.settle(1), ["done 1"]);
 
-    fixture.handle_store(StoreNews::Stored(1));
+    fixture.handle_store(StoreStatus::Stored(1));
     assert_eq!(
         fixture.step(vec![reply(2)]),
         NOTHING,
         "it has caught up, and counts again"
     );
-    assert_eq!(fixture.handle_store(StoreNews::Stored(2)), ["reply 2"]);
+    assert_eq!(fixture.handle_store(StoreStatus::Stored(2)), ["reply 2"]);
     assert_eq!(fixture.broadcast("three"), NOTHING);
 
     let told = fixture.hold.last_warning;
@@ -308,7 +311,7 @@ fn output_is_not_delayed_while_the_store_is_failing() {
     let mut fixture = Fixture::new();
     fixture.broadcast("one");
     assert_eq!(fixture.step(vec![reply(1)]), NOTHING);
-    assert_eq!(fixture.handle_store(StoreNews::Fails), ["one", "reply 1"]);
+    assert_eq!(fixture.handle_store(StoreStatus::Fails), ["one", "reply 1"]);
 
     let last = fixture.commit;
     assert_eq!(fixture.broadcast("two"), ["two"]);
@@ -321,18 +324,18 @@ fn output_is_not_delayed_while_the_store_is_failing() {
     assert_eq!(fixture.commit, last);
 
     // The store works again, but has not stored the clocks that were sent meanwhile.
-    fixture.handle_store(StoreNews::WantsEverything);
+    fixture.handle_store(StoreStatus::WantsEverything);
     assert_eq!(fixture.commit.number, 2);
     assert_eq!(fixture.broadcast("three"), ["three"]);
     assert!(!fixture.hold.are_sent_clocks_stored());
-    assert_eq!(fixture.handle_store(StoreNews::Stored(2)), NOTHING);
+    assert_eq!(fixture.handle_store(StoreStatus::Stored(2)), NOTHING);
     assert!(
         !fixture.hold.are_sent_clocks_stored(),
         "the clock of the third is not stored yet"
     );
 
     assert_eq!(fixture.broadcast("four"), NOTHING);
-    assert_eq!(fixture.handle_store(StoreNews::Stored(4)), ["four"]);
+    assert_eq!(fixture.handle_store(StoreStatus::Stored(4)), ["four"]);
     assert!(fixture.hold.are_sent_clocks_stored());
 }
 
@@ -340,8 +343,8 @@ fn output_is_not_delayed_while_the_store_is_failing() {
 fn a_rebuilt_store_gets_the_full_state_in_one_commit() {
     let mut fixture = Fixture::new();
     fixture.broadcast("one");
-    fixture.handle_store(StoreNews::Stored(1));
-    fixture.hold.handle_store(StoreNews::WantsEverything);
+    fixture.handle_store(StoreStatus::Stored(1));
+    fixture.hold.handle_store(StoreStatus::WantsEverything);
     assert_eq!(fixture.step(vec![forget_member("everybody")]), ["record"]);
     assert_eq!((fixture.commit.number, fixture.commit.marks.event), (2, 1));
     assert_eq!(fixture.step(Vec::new()), NOTHING);
@@ -362,7 +365,7 @@ fn member_changes_are_not_recorded_after_a_leave() {
     assert_eq!(fixture.step(vec![query, forget_member("c")]), ["record"]);
     assert!(fixture.commit.number == 2 && fixture.commit.left);
     // A rebuilt store still gets the members, because the node may rejoin them after a restart.
-    fixture.hold.handle_store(StoreNews::WantsEverything);
+    fixture.hold.handle_store(StoreStatus::WantsEverything);
     assert_eq!(fixture.step(vec![forget_member("c")]), ["record"]);
     assert!(fixture.commit.left);
 }
@@ -374,7 +377,7 @@ fn the_timeout_for_waiting_on_the_disk_runs_separately_for_each_output() {
     fixture.broadcast("one");
     fixture.pass_time(200);
     fixture.broadcast("two");
-    fixture.handle_store(StoreNews::Stored(1));
+    fixture.handle_store(StoreStatus::Stored(1));
     assert_eq!(fixture.pass_time(100), NOTHING);
     assert_eq!(
         fixture.hold.deadline(),
@@ -429,7 +432,7 @@ fn a_slow_disk_is_bypassed_until_all_commits_before_the_timeout_are_stored() {
     fixture.broadcast("one");
     fixture.step(vec![forget_member("deferred")]);
     assert_eq!(fixture.pass_time(250), ["one", "record"]);
-    fixture.handle_store(StoreNews::Stored(2));
+    fixture.handle_store(StoreStatus::Stored(2));
     assert_eq!(fixture.broadcast("two"), ["two"]);
     fixture.step(vec![forget_member("deferred")]);
     assert_eq!(fixture.settle(1), ["done 1", "record"]);
@@ -440,14 +443,14 @@ fn a_slow_disk_is_bypassed_until_all_commits_before_the_timeout_are_stored() {
 fn a_request_for_the_full_state_releases_all_delayed_output() {
     let mut fixture = in_large_cluster();
     fixture.broadcast("one");
-    assert_eq!(fixture.handle_store(StoreNews::WantsEverything), ["one"]);
+    assert_eq!(fixture.handle_store(StoreStatus::WantsEverything), ["one"]);
     assert_eq!(fixture.commit.number, 3);
 }
 
 #[test]
 fn sent_clocks_do_not_count_as_persisted_with_a_failed_or_missing_store() {
     let mut fixture = in_large_cluster();
-    fixture.handle_store(StoreNews::Fails);
+    fixture.handle_store(StoreStatus::Fails);
     assert_eq!(fixture.step(vec![Effect::Record(Record::Query((1, 1)))]), NOTHING);
     assert!(!fixture.hold.are_sent_clocks_stored());
     assert!(!OutputHold::new(false, Marks::default(), Time::ZERO).are_sent_clocks_stored());

@@ -3,7 +3,7 @@
 //! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key*, *order* and *withdrawal*.
 
 use super::*;
-use crate::node::{self, Effect, Node, NodeConfig, StoreNews};
+use crate::node::{self, Effect, Node, NodeConfig, StoreStatus};
 use crate::rotation::testing::*;
 use crate::rotation::{Cause, Command, Input, Plan, Progress};
 use crate::serf::keyring::{KeyRestriction, MissedPrimaryKeyChange};
@@ -444,7 +444,7 @@ fn the_response_to_a_gossiped_key_query_waits_for_the_snapshot_commit() {
         host.node.set_encrypted(true);
         let is_answered_after_commit = |host: &mut Host, number| {
             host.node
-                .handle(host.now, node::Input::Store(StoreNews::Stored(number)));
+                .handle(host.now, node::Input::Store(StoreStatus::Stored(number)));
             let effects = std::iter::from_fn(|| host.node.poll_effect());
             effects
                 .filter(|effect| matches!(effect, Effect::Send { .. }))

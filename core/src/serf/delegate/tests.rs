@@ -1,7 +1,7 @@
 //! Tests of invalid input from peers, coordinates, and measurements.
 
 use super::*;
-use crate::serf::memory::Memory;
+use crate::serf::memory::PersistedState;
 use crate::serf::testing::{TestNode, encode, facts_of, millis, query_from_a, secs};
 use crate::swim::queue::Token;
 use crate::wire::{JoinIntent, KeyRequest, UserEvent};
@@ -51,7 +51,7 @@ fn invalid_gossip_and_push_pulls_are_counted_as_refused() {
 fn acks_carry_network_coordinates_unless_coordinates_are_disabled() {
     let payload = TestNode::new().serf.ack_payload();
     for is_disabled in [false, true] {
-        let mut node = TestNode::start(&Memory::default(), |config| {
+        let mut node = TestNode::start(&PersistedState::default(), |config| {
             config.disable_coordinates = is_disabled
         });
         assert_eq!(node.serf.ack_payload().is_empty(), is_disabled);

@@ -20,7 +20,7 @@ use super::remembered::{EventCache, HistoryMatch};
 use crate::serf::NodeConfig;
 use crate::serf::context::Context;
 use crate::serf::members::MemberList;
-use crate::serf::memory::Memory;
+use crate::serf::memory::PersistedState;
 use crate::serf::types::MemberStatus;
 use crate::time::Time;
 use crate::wire::PushPullState;
@@ -56,7 +56,7 @@ pub(super) struct LastCluster {
     first_event_at: Option<Time>,
 }
 
-/// Facts about the last run that [`Memory`] lacks: whether its primary key differs, and the members that it
+/// Facts about the last run that [`PersistedState`] lacks: whether its primary key differs, and the members that it
 /// has left. [`Config`](crate::endpoint::Config) describes the fields.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LastRun {
@@ -113,9 +113,12 @@ impl PeerState<'_> {
 
 impl LastCluster {
     /// Takes the member names and the event clock from the state of the last run.
-    pub fn new(memory: &Memory, config: &NodeConfig, now: Time) -> LastCluster {
+    pub fn new(persisted: &PersistedState, config: &NodeConfig, now: Time) -> LastCluster {
         let has_left_for_good = config.left && !config.rejoin_after_leave;
-        let names = memory.members.iter().map(|member| Arc::clone(&member.facts.name));
+        let names = persisted
+            .members
+            .iter()
+            .map(|member| Arc::clone(&member.facts.name));
         let names: BTreeSet<_> = names.filter(|name| **name != *config.name).collect();
 
         LastCluster {
@@ -132,8 +135,8 @@ impl LastCluster {
             rejoined_at: None,
             fetched_before: 0,
             has_joined: false,
-            had_events: memory.marks.event > 1,
-            first_event_at: (memory.marks.event > 1).then_some(now),
+            had_events: persisted.marks.event > 1,
+            first_event_at: (persisted.marks.event > 1).then_some(now),
         }
     }
 

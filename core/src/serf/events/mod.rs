@@ -45,7 +45,7 @@ use super::broadcasts::wrap_encoded;
 use super::context::Context;
 use super::lamport::LamportClock;
 use super::members::MemberList;
-use super::memory::{Memory, SeenEvent};
+use super::memory::{PersistedState, SeenEvent};
 use crate::time::Time;
 use crate::wire::UserEvent;
 use crate::wire::previous::Previous;
@@ -87,17 +87,17 @@ pub(super) struct UserEvents {
 
 impl UserEvents {
     /// Restores the event clock and the recent events of the last run.
-    pub fn new(cx: &mut Context, memory: &Memory) -> UserEvents {
+    pub fn new(cx: &mut Context, persisted: &PersistedState) -> UserEvents {
         let mut admission = Admission::default();
         UserEvents {
-            cache: EventCache::restore(&mut admission, cx, memory),
+            cache: EventCache::restore(&mut admission, cx, persisted),
             admission,
-            last_cluster: LastCluster::new(memory, &cx.config, cx.now),
-            ordering: EventOrder::new(memory),
+            last_cluster: LastCluster::new(persisted, &cx.config, cx.now),
+            ordering: EventOrder::new(persisted),
             early: EarlyEvents::default(),
-            absence: Absence::new(&cx.config, memory.marks.event),
+            absence: Absence::new(&cx.config, persisted.marks.event),
             reassigned: ReassignedEvents::new(cx.now, &cx.config.profile),
-            clock_at_start: memory.marks.event,
+            clock_at_start: persisted.marks.event,
             reusable_ltime: None,
             sent: SentEvents::default(),
             is_stopped: false,

@@ -16,7 +16,7 @@ use tracing::{debug, warn};
 
 use super::remembered::{EventCache, event_size};
 use crate::serf::context::Context;
-use crate::serf::memory::{Memory, SeenEvent};
+use crate::serf::memory::{PersistedState, SeenEvent};
 use crate::serf::{Event, Timer};
 use crate::time::Time;
 use crate::wire::previous::Previous;
@@ -73,13 +73,13 @@ pub(super) struct EventOrder {
 
 impl EventOrder {
     /// Expects the event after the newest one in the snapshot.
-    pub fn new(memory: &Memory) -> EventOrder {
-        let newest = memory.events.iter().map(|event| event.ltime).max();
+    pub fn new(persisted: &PersistedState) -> EventOrder {
+        let newest = persisted.events.iter().map(|event| event.ltime).max();
         EventOrder {
             expected: newest.unwrap_or(0).saturating_add(1),
-            is_catching_up: memory.marks.event > 0,
-            is_new_node: memory.marks.event == 0,
-            gap_check_start_ltime: memory.marks.event,
+            is_catching_up: persisted.marks.event > 0,
+            is_new_node: persisted.marks.event == 0,
+            gap_check_start_ltime: persisted.marks.event,
             needs_delivery_pass: true,
             ..EventOrder::default()
         }

@@ -15,7 +15,7 @@ use super::admission::{Admission, Source};
 use crate::serf::Timer;
 use crate::serf::context::Context;
 use crate::serf::lamport::LamportClock;
-use crate::serf::memory::{Memory, Record, SeenEvent};
+use crate::serf::memory::{PersistedState, Record, SeenEvent};
 use crate::wire::previous::{Predecessors, Previous, event_hash};
 use crate::wire::{RING_EVENTS_MAX, RingEvent, UserEvent, UserEvents as WireSlot};
 
@@ -101,8 +101,8 @@ pub(super) struct EventCache {
 
 impl EventCache {
     /// Restores the clock and the events of the last run. The events are withheld from peers at first.
-    pub fn restore(admission: &mut Admission, cx: &mut Context, memory: &Memory) -> EventCache {
-        let marks = &memory.marks;
+    pub fn restore(admission: &mut Admission, cx: &mut Context, persisted: &PersistedState) -> EventCache {
+        let marks = &persisted.marks;
         let window = cx.config.profile.serf.event_buffer.max(1);
         let mut events = EventCache {
             clock: LamportClock::from_time(marks.event),
@@ -118,7 +118,7 @@ impl EventCache {
             snapshot_start_ltime: 0,
             restored_chain_end: None,
         };
-        let mut seen: Vec<&SeenEvent> = memory.events.iter().collect();
+        let mut seen: Vec<&SeenEvent> = persisted.events.iter().collect();
         seen.sort_unstable_by_key(|event| (event.ltime, event.place));
         for event in &seen {
             events.clock.witness(event.ltime);

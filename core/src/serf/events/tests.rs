@@ -16,7 +16,7 @@ use crate::wire::{PushPullState, RingEvent, SerfMessage, UserEvents as WireSlot}
 
 /// A node that starts without a snapshot.
 fn fresh_node() -> Serf {
-    node_with_window(&Memory::default(), 8192)
+    node_with_window(&PersistedState::default(), 8192)
 }
 
 fn at_millis(millis: u64) -> Time {

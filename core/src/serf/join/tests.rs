@@ -6,7 +6,7 @@ mod seeds_and_discovery;
 use super::*;
 use crate::envelope::Mismatch;
 use crate::serf::Seeds;
-use crate::serf::memory::{MemberRecord, Memory};
+use crate::serf::memory::{MemberRecord, PersistedState};
 use crate::serf::tags::INSIDE;
 use crate::serf::testing::{START, TestNode, addr_of, facts_at, facts_of, facts_with_tags, millis, secs};
 use crate::serf::{NodeConfig, RetryJoin};
@@ -40,13 +40,13 @@ fn record(name: &str, status: MemberStatus) -> MemberRecord {
 
 /// A node whose last run had the event clock 5 and these live members, which it dials in alphabetical order.
 fn restarted(names: &[&str], configure: impl FnOnce(&mut NodeConfig)) -> TestNode {
-    let mut memory = Memory::default();
-    memory.marks.event = 5;
-    memory.members = names
+    let mut persisted = PersistedState::default();
+    persisted.marks.event = 5;
+    persisted.members = names
         .iter()
         .map(|name| record(name, MemberStatus::Alive))
         .collect();
-    TestNode::start(&memory, configure).ignoring(NOISE)
+    TestNode::start(&persisted, configure).ignoring(NOISE)
 }
 
 /// Ends the oldest join, after a push/pull that has listed these members.

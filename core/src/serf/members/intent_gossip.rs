@@ -300,9 +300,9 @@ fn rebroadcast(cx: &mut Context, members: usize, node: &str, kind: IntentKind, i
 /// prune is never replaced, because a later leave does not imply it.
 fn queue_intent(cx: &mut Context, node: &str, kind: IntentKind, message: Vec<u8>, token: Option<Token>) {
     let subject = (kind != IntentKind::Prune).then_some(Subject::Node(node));
-    let spot = cx.broadcasts.intents.push(subject, message, token);
+    let handle = cx.broadcasts.intents.push(subject, message, token);
     if kind != IntentKind::Join {
-        cx.broadcasts.intents.mark_priority(spot);
+        cx.broadcasts.intents.mark_priority(handle);
     }
 }
 

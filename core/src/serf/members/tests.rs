@@ -9,7 +9,7 @@ mod status;
 use std::time::Duration;
 
 use crate::serf::MemberStatus::{self, Alive, Failed, Leaving, Left};
-use crate::serf::memory::{MemberRecord, Memory};
+use crate::serf::memory::{MemberRecord, PersistedState};
 use crate::serf::testing::{START, TestNode, facts_of, facts_with_tags, millis, secs};
 use crate::swim::delegate::Delegate;
 use crate::swim::queue::Token;
@@ -25,11 +25,11 @@ fn cluster(names: &[&str]) -> TestNode {
 
 /// A node whose snapshot has these members.
 fn restored(members: &[MemberRecord]) -> TestNode {
-    let memory = Memory {
+    let persisted = PersistedState {
         members: members.to_vec(),
-        ..Memory::default()
+        ..PersistedState::default()
     };
-    let node = TestNode::start(&memory, |config| {
+    let node = TestNode::start(&persisted, |config| {
         config.profile.serf.reconnect_timeout = RECONNECT_TIMEOUT;
         config.profile.serf.tombstone_timeout = 2 * RECONNECT_TIMEOUT;
     });

@@ -33,7 +33,7 @@ use super::keyring::{INTERNAL_PREFIX, KeyOp};
 use super::keys::Keys;
 use super::lamport::LamportClock;
 use super::members::MemberList;
-use super::memory::{Memory, Record};
+use super::memory::{PersistedState, Record};
 use super::responses::{OpenQuery, PING_QUERY};
 use super::tags;
 use super::types::{Effect, Event, NoAnswer, Outgoing, QueryKey};
@@ -71,19 +71,19 @@ pub(super) struct Queries {
 
 impl Queries {
     /// Restores the query clock and the handled queries of the last run.
-    pub fn new(cx: &mut Context, memory: &Memory) -> Queries {
+    pub fn new(cx: &mut Context, persisted: &PersistedState) -> Queries {
         let mut queries = Queries {
-            clock: LamportClock::from_time(memory.marks.query),
-            floor: memory.marks.query_floor,
+            clock: LamportClock::from_time(persisted.marks.query),
+            floor: persisted.marks.query_floor,
             seen: vec![(0, Vec::new()); cx.config.profile.serf.query_buffer.max(1)],
             open: OpenQueries::default(),
-            clock_sync: ClockSync::new(memory.marks.query),
+            clock_sync: ClockSync::new(persisted.marks.query),
             started_at: cx.now,
             own: own::OwnQueries::default(),
             filters: Filters::default(),
         };
 
-        let mut seen = memory.queries.clone();
+        let mut seen = persisted.queries.clone();
         seen.sort_unstable();
         for (ltime, id) in seen {
             queries.clock.witness(ltime);

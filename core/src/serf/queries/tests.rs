@@ -6,7 +6,7 @@ mod sending;
 
 use std::time::Duration;
 
-use crate::serf::memory::Memory;
+use crate::serf::memory::PersistedState;
 use crate::serf::testing::{
     TestNode, encode, facts_at, facts_of, facts_with_tags, millis, query_from_a, secs,
 };

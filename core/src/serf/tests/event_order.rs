@@ -16,7 +16,7 @@ fn events_after_a_gap_stay_buffered_until_a_push_pull_fills_the_gap() {
 #[test]
 fn the_timeout_for_a_missing_event_starts_when_a_later_one_arrives() {
     let after = |seconds| NOW + Duration::from_secs(seconds);
-    let mut serf = node_with_window(&Memory::default(), 8192);
+    let mut serf = node_with_window(&PersistedState::default(), 8192);
 
     for (second, arrives, delivered) in [
         (0, Some(2), &[][..]),
@@ -40,7 +40,7 @@ fn the_timeout_for_a_missing_event_starts_when_a_later_one_arrives() {
 /// Nor is it written to the snapshot before its delivery.
 #[test]
 fn a_buffered_out_of_order_event_does_not_delay_local_events() {
-    let mut serf = node_with_window(&Memory::default(), 8192);
+    let mut serf = node_with_window(&PersistedState::default(), 8192);
     assert!(gossip(&mut serf, event(2)));
     serf.record_everything();
     assert_eq!(records(&mut serf), []);

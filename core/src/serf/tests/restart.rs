@@ -11,7 +11,7 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
         name: "deploy".into(),
         payload: b"v2"[..].into(),
     };
-    let memory = Memory {
+    let persisted = PersistedState {
         marks: Marks {
             event: WINDOW + 2,
             query: WINDOW + 2,
@@ -19,10 +19,10 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
         },
         events: (1..=WINDOW + 1).rev().map(seen).collect(),
         queries: (1..=WINDOW + 1).rev().map(|ltime| (ltime, 9)).collect(),
-        ..Memory::default()
+        ..PersistedState::default()
     };
 
-    let mut serf = restarted(&memory);
+    let mut serf = restarted(&persisted);
     let too_old = [Record::ForgetEvents(1), Record::ForgetQueries(1)];
     assert_eq!(records(&mut serf), too_old);
 
@@ -48,8 +48,8 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
 
 #[test]
 fn a_restarted_node_ignores_events_older_than_the_512_in_its_snapshot() {
-    let mut serf = node_with_window(&Memory::default(), 8192);
-    let mut keeper = memory::Keeper::default();
+    let mut serf = node_with_window(&PersistedState::default(), 8192);
+    let mut store = memory::InMemoryStore::default();
     for ltime in (1..=2000).filter(|ltime| *ltime != 1000) {
         gossip(&mut serf, event(ltime));
     }
@@ -57,12 +57,12 @@ fn a_restarted_node_ignores_events_older_than_the_512_in_its_snapshot() {
 
     records(&mut serf)
         .into_iter()
-        .for_each(|record| keeper.apply(record));
-    keeper.mark(serf.snapshot_clocks());
-    let memory = keeper.memory();
-    assert_eq!(memory.events.len(), 512);
+        .for_each(|record| store.apply(record));
+    store.mark(serf.snapshot_clocks());
+    let persisted = store.persisted_state();
+    assert_eq!(persisted.events.len(), 512);
 
-    let mut serf = node_with_window(&memory, 8192);
+    let mut serf = node_with_window(&persisted, 8192);
     push_pull(&mut serf, &[]);
     for ltime in [1, 1000, 1488, 1489, 2000] {
         assert!(!gossip(&mut serf, event(ltime)), "event {ltime}");
@@ -90,7 +90,7 @@ fn missed_events_after(serf: &mut Serf, event_ltime: u64, heard: impl Iterator<I
 
 #[test]
 fn missed_events_are_counted_once_they_can_no_longer_arrive() {
-    let mut serf = node_with_window(&Memory::default(), 8192);
+    let mut serf = node_with_window(&PersistedState::default(), 8192);
     assert_eq!(
         missed_events_after(&mut serf, 5000, 4600..5000),
         0,
@@ -112,9 +112,9 @@ fn lamport_clocks_and_minimum_accepted_times_survive_a_restart() {
         event_floor: 7,
         query_floor: 8,
     };
-    let mut serf = restarted(&Memory {
+    let mut serf = restarted(&PersistedState {
         marks,
-        ..Memory::default()
+        ..PersistedState::default()
     });
     assert_eq!(serf.snapshot_clocks(), marks);
     push_pull(&mut serf, &[]);
@@ -131,9 +131,9 @@ fn the_last_intent_of_each_member_survives_a_restart() {
         // A snapshot copied from another node may list this node.
         member_record("me", MemberStatus::Failed),
     ];
-    let mut serf = restarted(&Memory {
+    let mut serf = restarted(&PersistedState {
         members,
-        ..Memory::default()
+        ..PersistedState::default()
     });
     assert_eq!(serf.member_count(), 0);
     assert!(!gossip(&mut serf, leave_intent(10, "here")));
@@ -154,9 +154,9 @@ fn members_that_do_not_reappear_after_a_restart_are_listed_as_failed_or_left() {
         ("left", MemberStatus::Alive, MemberStatus::Left),
     ];
     let members = gone.map(|(name, before, _)| member_record(name, before)).into();
-    let mut serf = restarted(&Memory {
+    let mut serf = restarted(&PersistedState {
         members,
-        ..Memory::default()
+        ..PersistedState::default()
     });
     let wait = serf.cx.config.profile.serf.reconnect_interval;
 
@@ -306,18 +306,18 @@ fn a_rejoined_node_dates_its_join_from_its_first_peer_contact() {
 #[test]
 fn a_member_keeps_its_stored_join_time_unless_it_has_rejoined() {
     let came = Time::ZERO + Duration::from_secs(5);
-    let memory = Memory {
+    let persisted = PersistedState {
         members: vec![MemberRecord {
             since: came,
             ..member_record("other", MemberStatus::Alive)
         }],
-        ..Memory::default()
+        ..PersistedState::default()
     };
     let later = Time::ZERO + Duration::from_secs(60);
 
     // The snapshot has the member's intent at Lamport time 10, so a later intent shows a rejoin.
     for (gossip_before, told, since) in [(None, 10, came), (None, 11, later), (Some(11), 11, later)] {
-        let mut serf = restarted(&memory);
+        let mut serf = restarted(&persisted);
         if let Some(ltime) = gossip_before {
             let node = "other";
             gossip(&mut serf, SerfMessage::Join(JoinIntent { ltime, node }));
@@ -349,10 +349,10 @@ fn a_restarted_node_keeps_buffering_events_after_syncing_with_a_stale_peer() {
         name: "own".into(),
         payload: Box::default(),
     };
-    let mut memory = Memory::default();
-    memory.marks.event = 5;
-    memory.events = vec![own];
-    let mut serf = node_with_window(&memory, 8192);
+    let mut persisted = PersistedState::default();
+    persisted.marks.event = 5;
+    persisted.events = vec![own];
+    let mut serf = node_with_window(&persisted, 8192);
     push_pull(&mut serf, &[]);
     gossip(&mut serf, event(5));
     assert_eq!(delivered_ltimes(&mut serf), [0; 0]);

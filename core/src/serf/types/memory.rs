@@ -1,7 +1,7 @@
 //! The state that a node keeps over a restart (docs/internals/storage.md#the-snapshot).
 //!
 //! The node sends each change to its store, the snapshot, as a [`Record`]. From the records the store builds
-//! the [`Memory`] with which the node restarts. Times are those of the node's clock, so they stay valid after
+//! the [`PersistedState`] with which the node restarts. Times are those of the node's clock, so they stay valid after
 //! a restart only if the driver counts time from the Unix epoch.
 //!
 //! See [`crate::serf`] for the term *floor*.
@@ -15,7 +15,7 @@ use crate::time::Time;
 
 /// The state with which a node starts. A new node has the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Memory {
+pub struct PersistedState {
     /// The incarnation, Lamport clocks and floors from which the node continues.
     pub marks: Marks,
     /// The other members. Failed and left members are listed at once. Live members are listed only when SWIM
@@ -27,7 +27,11 @@ pub struct Memory {
     pub queries: Vec<QueryKey>,
 }
 
-impl Memory {
+// The released name.
+#[doc(hidden)]
+pub use PersistedState as Memory;
+
+impl PersistedState {
     /// Forgets the other members, and returns their names.
     ///
     /// Call this after a graceful leave without a rejoin. Also call it if the state belongs to another node,
@@ -132,16 +136,20 @@ pub struct Commit {
     pub hurry: bool,
 }
 
-/// An in-memory store that builds a [`Memory`] from records. A store on disk must give the same result.
+/// An in-memory store that builds a [`PersistedState`] from records. A store on disk must give the same result.
 #[derive(Clone, Debug, Default)]
-pub struct Keeper {
+pub struct InMemoryStore {
     marks: Marks,
     members: BTreeMap<Arc<str>, MemberRecord>,
     events: BTreeMap<(u64, u32), SeenEvent>,
     queries: BTreeSet<QueryKey>,
 }
 
-impl Keeper {
+// The released name.
+#[doc(hidden)]
+pub use InMemoryStore as Keeper;
+
+impl InMemoryStore {
     /// Applies the clocks of a commit.
     pub fn mark(&mut self, marks: Marks) {
         self.marks = marks;
@@ -168,8 +176,8 @@ impl Keeper {
     }
 
     /// The state with which a node would restart after the records so far.
-    pub fn memory(&self) -> Memory {
-        Memory {
+    pub fn persisted_state(&self) -> PersistedState {
+        PersistedState {
             marks: self.marks,
             members: self.members.values().cloned().collect(),
             events: self.events.values().cloned().collect(),

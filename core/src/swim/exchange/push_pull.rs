@@ -13,7 +13,7 @@ use crate::addr::RawAddr;
 use crate::names::IdSet;
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::liveness::Liveness;
-use crate::swim::members::version::{self, Speaker};
+use crate::swim::members::version::{self, NodeVersions};
 use crate::swim::members::{Facts, Members, State};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, PeerError};
@@ -182,12 +182,12 @@ fn merge(
     remote: &PushPull<'_>,
     side: StateSource,
 ) -> Result<(), String> {
-    let theirs = remote.nodes.iter().map(|node| Speaker {
+    let theirs = remote.nodes.iter().map(|node| NodeVersions {
         name: node.name,
         vsn: node.vsn.first_chunk().copied(),
         alive: node.state == State::Alive.code(),
     });
-    let ours = liveness.view.members.iter().map(|record| Speaker {
+    let ours = liveness.view.members.iter().map(|record| NodeVersions {
         name: &record.facts.name,
         vsn: Some(record.facts.vsn),
         alive: record.state == State::Alive,

@@ -10,9 +10,9 @@ use std::hash::BuildHasher;
 use foldhash::quality::FixedState;
 use hashbrown::HashTable;
 
-use super::queue::Spot;
+use super::queue::QueueHandle;
 use crate::swim::members::{Facts, NodeId};
-use crate::wire::Words;
+use crate::wire::AliveFields;
 
 /// The maximum number of members whose last alive message is cached. The cache then takes at most 100 kB.
 const MAX_CACHED_MEMBERS: usize = 3584;
@@ -26,7 +26,7 @@ pub struct CachedAlive {
     pub incarnation: u32,
     pub id: NodeId,
     /// The message's position in the gossip queue. The message may have left the queue since.
-    pub spot: Spot,
+    pub handle: QueueHandle,
 }
 
 /// The last accepted alive messages, each found by a hash of its content.
@@ -47,14 +47,14 @@ impl AliveCache {
     }
 
     /// The cached alive message that equals this one except for its incarnation, if there is one.
-    pub fn find_mut(&mut self, fields: &Words<'_>) -> Option<&mut CachedAlive> {
+    pub fn find_mut(&mut self, fields: &AliveFields<'_>) -> Option<&mut CachedAlive> {
         let hash = self.hasher.hash_one(fields);
         self.table.find_mut(hash, |cached| cached.hash == hash)
     }
 
-    /// Caches an alive message about this member, which has just been queued for gossip at `spot`.
-    pub fn note(&mut self, message: &[u8], id: NodeId, spot: Spot) {
-        let Some((fields, incarnation)) = Words::split(message) else {
+    /// Caches an alive message about this member, which has just been queued for gossip with this handle.
+    pub fn note(&mut self, message: &[u8], id: NodeId, handle: QueueHandle) {
+        let Some((fields, incarnation)) = AliveFields::split(message) else {
             return;
         };
         let hash = self.hasher.hash_one(fields);
@@ -62,7 +62,7 @@ impl AliveCache {
             hash,
             incarnation,
             id,
-            spot,
+            handle,
         };
 
         if let Some(known) = self.table.find_mut(hash, |cached| cached.hash == hash) {
@@ -79,7 +79,7 @@ impl AliveCache {
     pub fn forget(&mut self, facts: &Facts) {
         let mut message = Vec::new();
         facts.alive(0).encode(&mut message);
-        if let Some((fields, _)) = Words::split(&message) {
+        if let Some((fields, _)) = AliveFields::split(&message) {
             let hash = self.hasher.hash_one(fields);
             if let Ok(cached) = self.table.find_entry(hash, |cached| cached.hash == hash) {
                 cached.remove();
@@ -128,11 +128,11 @@ mod tests {
         let mut alive_cache = AliveCache::new(7);
         let mut queue = GossipQueue::default();
         for number in 0..20_000 {
-            let spot = queue.push(None, Vec::new(), None);
-            alive_cache.note(&fields(number), id, spot);
-            let newest = Words::split(&fields(number))
-                .and_then(|(fields, _)| Some(alive_cache.find_mut(&fields)?.spot));
-            assert_eq!(newest, Some(spot));
+            let handle = queue.push(None, Vec::new(), None);
+            alive_cache.note(&fields(number), id, handle);
+            let newest = AliveFields::split(&fields(number))
+                .and_then(|(fields, _)| Some(alive_cache.find_mut(&fields)?.handle));
+            assert_eq!(newest, Some(handle));
             assert!(alive_cache.table.len() <= MAX_CACHED_MEMBERS);
         }
         assert!(alive_cache.table.allocation_size() < 110_000);

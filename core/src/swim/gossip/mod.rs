@@ -28,7 +28,7 @@ use std::net::SocketAddr;
 use super::members::{Facts, Members, NodeId, Record, may_claim};
 use super::{Context, SwimConfig};
 use crate::swim::formulas::retransmit_limit;
-use crate::wire::Words;
+use crate::wire::AliveFields;
 use alive_cache::AliveCache;
 use compressor::Compressor;
 use crossing::Crossing;
@@ -98,8 +98,8 @@ impl Sender {
         token: Option<Token>,
         write: impl FnOnce(&mut Vec<u8>),
     ) {
-        let spot = self.queue.write(subject, token, write);
-        self.queue.mark_priority(spot);
+        let handle = self.queue.write(subject, token, write);
+        self.queue.mark_priority(handle);
     }
 
     /// Returns the tokens of the broadcasts whose gossip has finished since the last call.
@@ -127,10 +127,10 @@ impl Sender {
     pub fn broadcast_alive(&mut self, members: &Members, id: NodeId) {
         let Some(record) = members.get(id) else { return };
         let message = record.facts.alive(record.incarnation);
-        let spot = self
+        let handle = self
             .queue
             .write(Subject::Member(id), None, |out| message.encode(out));
-        self.alive_cache.note(self.queue.message(spot), id, spot);
+        self.alive_cache.note(self.queue.message(handle), id, handle);
     }
 
     /// Compares an encoded alive message with the cached one for its member. A duplicate shows that a peer
@@ -141,7 +141,7 @@ impl Sender {
         members: &Members,
         message: &[u8],
     ) -> AliveLookup {
-        let Some((fields, incarnation)) = Words::split(message) else {
+        let Some((fields, incarnation)) = AliveFields::split(message) else {
             return AliveLookup::New;
         };
         let Some(cached) = self.alive_cache.find_mut(&fields) else {
@@ -154,7 +154,8 @@ impl Sender {
         if incarnation == cached.incarnation {
             let profile = &cx.config.profile;
             let limit = || retransmit_limit(profile.retransmit_mult, members.len());
-            self.queue.spare_at(&mut cached.spot, limit, profile.gossip_least);
+            self.queue
+                .spare_at(&mut cached.handle, limit, profile.gossip_least);
             return AliveLookup::Repeated;
         }
 
@@ -170,7 +171,7 @@ impl Sender {
         }
 
         let write = |out: &mut Vec<u8>| fields.write(incarnation, out);
-        cached.spot = self.queue.rewrite(cached.spot, Subject::Member(id), write);
+        cached.handle = self.queue.rewrite(cached.handle, Subject::Member(id), write);
         cached.incarnation = incarnation;
         AliveLookup::Raised(id, incarnation)
     }

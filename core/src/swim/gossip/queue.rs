@@ -41,14 +41,18 @@ pub struct Token(pub u64);
 
 /// A handle to a queued message. It becomes stale when the message is removed or replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Spot {
+pub struct QueueHandle {
     slot: u32,
     /// The low 32 bits of the message's sequence number. `None` once duplicates from other members can save
     /// no more transmissions.
     number: Option<NonZeroU32>,
 }
 
-impl Spot {
+// The released name.
+#[doc(hidden)]
+pub use QueueHandle as Spot;
+
+impl QueueHandle {
     /// Returns true if this handle refers to the message.
     fn refers_to(self, item: &Item) -> bool {
         self.number
@@ -232,7 +236,7 @@ pub struct GossipQueue {
     /// The buffer of the last replaced message, which the next message reuses.
     recycled_buffer: Vec<u8>,
     /// The newest priority message. Older ones need no tracking, because they are sent in the same packets.
-    priority: Option<Spot>,
+    priority: Option<QueueHandle>,
 }
 
 impl GossipQueue {
@@ -262,7 +266,12 @@ impl GossipQueue {
     }
 
     /// Queues an encoded message, which replaces any older one with the same subject. Returns a handle to it.
-    pub fn push(&mut self, subject: Option<Subject<'_>>, bytes: Vec<u8>, token: Option<Token>) -> Spot {
+    pub fn push(
+        &mut self,
+        subject: Option<Subject<'_>>,
+        bytes: Vec<u8>,
+        token: Option<Token>,
+    ) -> QueueHandle {
         let subject = subject.map(|subject| self.hash(subject));
         let known = subject.and_then(|subject| self.find(subject));
         self.put(subject, known, bytes, token)
@@ -275,7 +284,7 @@ impl GossipQueue {
         known: Option<u32>,
         bytes: Vec<u8>,
         token: Option<Token>,
-    ) -> Spot {
+    ) -> QueueHandle {
         self.pushed += 1;
         if let Some(slot) = known {
             self.unlink(slot);
@@ -303,7 +312,7 @@ impl GossipQueue {
                 .insert_unique(subject, slot, |&slot| subject_at(slots, slot).unwrap_or_default());
         }
 
-        Spot {
+        QueueHandle {
             slot,
             number: NonZeroU32::new(self.pushed as u32),
         }
@@ -316,18 +325,23 @@ impl GossipQueue {
         subject: Subject<'_>,
         token: Option<Token>,
         write: impl FnOnce(&mut Vec<u8>),
-    ) -> Spot {
+    ) -> QueueHandle {
         let bytes = self.encode(write);
         self.push(Some(subject), bytes, token)
     }
 
-    /// Like [`GossipQueue::write`], but faster if the last message about this subject is still at `spot`.
-    pub fn rewrite(&mut self, spot: Spot, subject: Subject<'_>, write: impl FnOnce(&mut Vec<u8>)) -> Spot {
+    /// Like [`GossipQueue::write`], but faster if `handle` still refers to the last message about this subject.
+    pub fn rewrite(
+        &mut self,
+        handle: QueueHandle,
+        subject: Subject<'_>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> QueueHandle {
         let bytes = self.encode(write);
         let hash = self.hash(subject);
-        let waits = self.slots.get(spot.slot as usize).and_then(Option::as_ref);
+        let waits = self.slots.get(handle.slot as usize).and_then(Option::as_ref);
         let known = match waits {
-            Some(item) if item.subject == Some(hash) => Some(spot.slot),
+            Some(item) if item.subject == Some(hash) => Some(handle.slot),
             _ => self.find(hash),
         };
         self.put(Some(hash), known, bytes, None)
@@ -354,13 +368,13 @@ impl GossipQueue {
     }
 
     /// The message with this handle, or an empty slice if it is no longer queued.
-    pub fn message(&self, spot: Spot) -> &[u8] {
-        self.item(spot).map_or(&[], |item| &item.bytes)
+    pub fn message(&self, handle: QueueHandle) -> &[u8] {
+        self.item(handle).map_or(&[], |item| &item.bytes)
     }
 
-    fn item(&self, spot: Spot) -> Option<&Item> {
-        let item = self.slots.get(spot.slot as usize)?.as_ref();
-        item.filter(|item| spot.refers_to(item))
+    fn item(&self, handle: QueueHandle) -> Option<&Item> {
+        let item = self.slots.get(handle.slot as usize)?.as_ref();
+        item.filter(|item| handle.refers_to(item))
     }
 
     /// Returns true if `selection` includes a queued message.
@@ -371,20 +385,20 @@ impl GossipQueue {
 
     /// Marks a queued message as a priority update, which is gossiped at once even while routine updates are
     /// throttled (docs/internals/membership.md#eager-gossip).
-    pub(crate) fn mark_priority(&mut self, spot: Spot) {
-        self.priority = Some(spot);
+    pub(crate) fn mark_priority(&mut self, handle: QueueHandle) {
+        self.priority = Some(handle);
     }
 
     /// The handle of the queued message about this subject.
-    pub(crate) fn spot(&self, subject: Subject<'_>) -> Option<Spot> {
+    pub(crate) fn handle_of(&self, subject: Subject<'_>) -> Option<QueueHandle> {
         let slot = self.find(self.hash(subject))?;
         let number = NonZeroU32::new(self.slots[slot as usize].as_ref()?.number as u32);
-        Some(Spot { slot, number })
+        Some(QueueHandle { slot, number })
     }
 
     /// Like [`GossipQueue::has_due`], for priority messages.
     pub(crate) fn has_priority(&self, selection: MessageSelection, limit: u32) -> bool {
-        let item = self.priority.and_then(|spot| self.item(spot));
+        let item = self.priority.and_then(|handle| self.item(handle));
         item.is_some_and(|item| item.transmits < selection.sends(limit))
     }
 
@@ -423,12 +437,12 @@ impl GossipQueue {
         }
     }
 
-    /// Like [`GossipQueue::spare`], for the message at `spot`, if it still waits there.
-    pub fn spare_at(&mut self, spot: &mut Spot, limit: impl FnOnce() -> u32, least: usize) {
-        if spot.number.is_some()
-            && !self.skip_sends_if(spot.slot, limit(), least, |item| spot.refers_to(item))
+    /// Like [`GossipQueue::spare`], for the message with this handle, if it is still queued.
+    pub fn spare_at(&mut self, handle: &mut QueueHandle, limit: impl FnOnce() -> u32, least: usize) {
+        if handle.number.is_some()
+            && !self.skip_sends_if(handle.slot, limit(), least, |item| handle.refers_to(item))
         {
-            spot.number = None;
+            handle.number = None;
         }
     }
 

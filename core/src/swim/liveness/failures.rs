@@ -302,9 +302,9 @@ impl Liveness {
             from,
         };
         let queue = &mut self.view.sender.queue;
-        let spot = queue.write(Subject::Member(id), None, |out| message.encode(out));
+        let handle = queue.write(Subject::Member(id), None, |out| message.encode(out));
         if gone == State::Dead {
-            queue.mark_priority(spot);
+            queue.mark_priority(handle);
         }
 
         let Some(record) = self.view.members.get_mut(id) else {

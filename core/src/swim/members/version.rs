@@ -2,7 +2,7 @@
 
 /// The versions of one node, for [`check`].
 #[derive(Clone, Copy, Debug)]
-pub struct Speaker<'a> {
+pub struct NodeVersions<'a> {
     /// The node's name, for the error.
     pub name: &'a str,
     /// The versions as in [`Facts::vsn`](super::Facts::vsn); `None` if the node has not announced them.
@@ -11,6 +11,10 @@ pub struct Speaker<'a> {
     /// it.
     pub alive: bool,
 }
+
+// The released name.
+#[doc(hidden)]
+pub use NodeVersions as Speaker;
 
 /// Returns true if two nodes can be in one cluster: each must speak versions that the other understands.
 pub fn understand(a: &[u8; 6], b: &[u8; 6]) -> bool {
@@ -21,7 +25,7 @@ pub fn understand(a: &[u8; 6], b: &[u8; 6]) -> bool {
 
 /// Returns an error if a node speaks a version that not all live nodes understand. Call this before a push/pull is
 /// merged.
-pub fn check<'a>(nodes: impl Iterator<Item = Speaker<'a>> + Clone) -> Result<(), String> {
+pub fn check<'a>(nodes: impl Iterator<Item = NodeVersions<'a>> + Clone) -> Result<(), String> {
     let mut ranges = [(0u8, u8::MAX); 2];
     for vsn in nodes
         .clone()
@@ -60,8 +64,8 @@ mod tests {
 
     const SERF: [u8; 6] = [1, 5, 2, 2, 5, 5];
 
-    fn node(name: &str, vsn: Option<[u8; 6]>, alive: bool) -> Speaker<'_> {
-        Speaker { name, vsn, alive }
+    fn node(name: &str, vsn: Option<[u8; 6]>, alive: bool) -> NodeVersions<'_> {
+        NodeVersions { name, vsn, alive }
     }
 
     #[test]
@@ -85,7 +89,7 @@ mod tests {
 
     #[test]
     fn every_node_must_speak_a_version_that_all_live_nodes_support() {
-        let table: [(&[Speaker<'_>], bool); 6] = [
+        let table: [(&[NodeVersions<'_>], bool); 6] = [
             (&[node("a", Some(SERF), true), node("b", Some(SERF), true)], true),
             (
                 &[

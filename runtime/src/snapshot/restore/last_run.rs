@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::path::Path;
 
 use fyrd_core::node::NodeConfig;
-use fyrd_core::node::memory::Memory;
+use fyrd_core::node::memory::PersistedState;
 use fyrd_core::serf::MemberStatus;
 use fyrd_keys::Keyring;
 use tracing::{info, warn};
@@ -20,7 +20,7 @@ use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, log, open};
 #[derive(Debug, Default)]
 pub struct Restored {
     /// The state from which the node starts.
-    pub memory: Memory,
+    pub memory: PersistedState,
     /// True if the last run ended with a leave.
     pub left: bool,
     /// True if the snapshot has members that the node does not rejoin, because it left gracefully.
@@ -106,7 +106,7 @@ impl Restored {
             .is_some_and(|image| {
                 image.owner.node == node.name
                     && (rejoin_after_leave || !image.left)
-                    && has_live_members(&image.memory(now).0)
+                    && has_live_members(&image.persisted_state(now).0)
             })
     }
 
@@ -119,7 +119,7 @@ impl Restored {
     }
 }
 
-fn has_live_members(memory: &Memory) -> bool {
-    let mut members = memory.members.iter();
+fn has_live_members(persisted: &PersistedState) -> bool {
+    let mut members = persisted.members.iter();
     members.any(|member| member.status == MemberStatus::Alive)
 }

@@ -69,7 +69,7 @@ fn open_directory(
     let path = &directory.path;
     loaded.warnings.extend(directory.warning.clone());
     let Recovered { image, store } = recovery::recover(&directory, loaded)?;
-    load_memory(&image, path, now, loaded);
+    load_persisted_state(&image, path, now, loaded);
     let stored_runs = image.runs();
     // Free the entries now, because writing the log needs the same amount of memory again.
     drop(image.entries);
@@ -116,9 +116,9 @@ fn open_directory(
 }
 
 /// Decodes the node's state into `loaded`.
-fn load_memory(image: &Image, path: &Path, now: Time, loaded: &mut Loaded) {
-    let (memory, invalid) = image.memory(now);
-    loaded.memory = memory;
+fn load_persisted_state(image: &Image, path: &Path, now: Time, loaded: &mut Loaded) {
+    let (persisted, invalid) = image.persisted_state(now);
+    loaded.memory = persisted;
     loaded.left = image.left;
     loaded.key = image.checkpoint.key;
     if image.is_intact && invalid > 0 {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use fyrd_core::serf::memory::Memory;
+use fyrd_core::serf::memory::PersistedState;
 use fyrd_core::serf::{Answer, Command, MemberEventKind, MemberStatus};
 use fyrd_sim::{HostId, World, WorldConfig};
 
@@ -43,12 +43,12 @@ pub fn forget_each_other(world: &mut World, one: &[HostId], other: &[HostId]) {
 }
 
 /// Crashes a host, and returns what its disk holds.
-fn crash_and_read_snapshot(world: &mut World, host: HostId) -> Memory {
-    let mut memory = Memory::default();
+fn crash_and_read_snapshot(world: &mut World, host: HostId) -> PersistedState {
+    let mut persisted = PersistedState::default();
     world.crash(host);
-    world.start_with(host, |config| memory = config.memory.clone());
+    world.start_with(host, |config| persisted = config.memory.clone());
     world.crash(host);
-    memory
+    persisted
 }
 
 #[test]
@@ -165,14 +165,14 @@ fn hosts_that_come_back_with_each_others_addresses_find_each_other() {
             world.crash(*host);
         }
 
-        let memories: Vec<Memory> = hosts
+        let states: Vec<PersistedState> = hosts
             .iter()
             .map(|host| crash_and_read_snapshot(&mut world, *host))
             .collect();
         for (place, &host) in hosts.iter().enumerate() {
             let was = (place + shift) % count;
             world.host_mut(host).config.name = format!("n{was}");
-            world.start_with(host, |config| config.memory = memories[was].clone());
+            world.start_with(host, |config| config.memory = states[was].clone());
         }
 
         let within = secs(if had_failed { 120 } else { 30 });
@@ -190,7 +190,7 @@ fn an_unknown_node_at_a_members_address_is_not_joined_and_learns_of_no_member() 
         world.crash(*host);
     }
     world.host_mut(hosts[1]).config.name = "stranger".to_owned();
-    world.start_with(hosts[1], |config| config.memory = Memory::default());
+    world.start_with(hosts[1], |config| config.memory = PersistedState::default());
 
     world.start(hosts[0]);
     world.run_for(secs(600));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use fyrd_core::serf::memory::Memory;
+use fyrd_core::serf::memory::PersistedState;
 use fyrd_core::serf::{Answer, Command, Event, MemberEventKind, MemberStatus, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
@@ -223,7 +223,7 @@ fn a_member_that_returns_after_a_long_time_is_announced() {
         stop(&mut world, gone);
         world.run_for(secs(600));
         let back = world.now();
-        world.start_with(gone, |config| config.memory = Memory::default());
+        world.start_with(gone, |config| config.memory = PersistedState::default());
         retry_join(&mut world, gone);
         world.run_for(secs(10));
         let reported = joins_since(&world, &hosts[..3], gone, back);

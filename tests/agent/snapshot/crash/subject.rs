@@ -227,26 +227,26 @@ pub fn read_handled(from: &Path, run: impl Fn(u32) -> Option<usize>) -> Vec<Hand
 pub fn read_store(path: &Path) -> StoredState {
     let contents = snapshot::read(path).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(contents.unreadable, 0, "entries that cannot be read");
-    let memory = contents.memory;
+    let persisted = contents.memory;
 
-    let members: BTreeMap<String, String> = memory
+    let members: BTreeMap<String, String> = persisted
         .members
         .iter()
         .map(|member| (member.facts.name.to_string(), member.status.as_str().to_owned()))
         .collect();
-    let events = memory.events.iter();
+    let events = persisted.events.iter();
     StoredState {
         clocks: Clocks {
-            incarnation: memory.marks.incarnation.into(),
-            member: memory.marks.member,
-            event: memory.marks.event,
-            query: memory.marks.query,
+            incarnation: persisted.marks.incarnation.into(),
+            member: persisted.marks.member,
+            event: persisted.marks.event,
+            query: persisted.marks.query,
         },
         members,
         events: events
             .map(|event| (event.ltime, event.name.to_string()))
             .collect(),
-        queries: memory.queries.iter().map(|(ltime, _)| *ltime).collect(),
+        queries: persisted.queries.iter().map(|(ltime, _)| *ltime).collect(),
     }
 }
 

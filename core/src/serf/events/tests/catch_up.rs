@@ -107,26 +107,26 @@ impl Remote<'_> {
 }
 
 /// Starts a node whose outputs about members are ignored.
-pub(super) fn start(memory: &Memory, configure: impl FnOnce(&mut NodeConfig)) -> TestNode {
-    TestNode::start(memory, configure).ignoring(&["store", "member", "dial", "isolated", "gossip: join"])
+pub(super) fn start(persisted: &PersistedState, configure: impl FnOnce(&mut NodeConfig)) -> TestNode {
+    TestNode::start(persisted, configure).ignoring(&["store", "member", "dial", "isolated", "gossip: join"])
 }
 
 /// The state of a run with the members "a" and "b", and the events 1 to 4, each named "old".
-pub(super) fn last_run() -> Memory {
-    let mut memory = Memory::default();
-    memory.marks.event = 5;
+pub(super) fn last_run() -> PersistedState {
+    let mut persisted = PersistedState::default();
+    persisted.marks.event = 5;
     for name in ["a", "b"] {
-        memory
+        persisted
             .members
             .push(crate::serf::tests::member_record(name, MemberStatus::Alive));
     }
-    memory.events.extend((1..5).map(|ltime| SeenEvent {
+    persisted.events.extend((1..5).map(|ltime| SeenEvent {
         ltime,
         place: 0,
         name: "old".into(),
         payload: Box::default(),
     }));
-    memory
+    persisted
 }
 
 pub(super) fn restarted() -> TestNode {
@@ -189,7 +189,7 @@ fn a_join_without_replay_drops_older_events_only_if_it_succeeds() {
 #[test]
 fn only_a_join_that_finds_another_member_ends_the_initial_event_sync() {
     for (live, fetched_before) in [(&["x"][..], 9), (&["me"], 20)] {
-        let mut node = start(&Memory::default(), |_| {});
+        let mut node = start(&PersistedState::default(), |_| {});
         let ignore_old = true;
         Remote {
             live,
@@ -210,7 +210,7 @@ fn only_a_join_that_finds_another_member_ends_the_initial_event_sync() {
 #[test]
 fn only_a_join_with_replay_makes_a_new_node_take_earlier_events() {
     for (ignore_old, expected) in [(true, &[][..]), (false, &["event 1 new"])] {
-        let mut node = start(&Memory::default(), |_| {});
+        let mut node = start(&PersistedState::default(), |_| {});
         node.serf.join(CommandId(1), Vec::new(), ignore_old);
         let events = &[(1, "new")];
         Remote {
@@ -225,7 +225,7 @@ fn only_a_join_with_replay_makes_a_new_node_take_earlier_events() {
 
 #[test]
 fn a_node_listed_as_failed_receives_earlier_events_when_it_joins() {
-    let mut node = start(&Memory::default(), |config| config.replay = true);
+    let mut node = start(&PersistedState::default(), |config| config.replay = true);
     Remote {
         clock: 1,
         ..OTHER_CLUSTER
@@ -320,9 +320,9 @@ fn after_a_key_change_missed_events_are_accepted_only_if_most_members_match() {
 
 #[test]
 fn a_node_that_has_left_shares_its_events_when_it_joins_its_former_members() {
-    let mut memory = last_run();
-    let former_members = memory.forget_members();
-    let mut node = start(&memory, |config| config.replay = true);
+    let mut persisted = last_run();
+    let former_members = persisted.forget_members();
+    let mut node = start(&persisted, |config| config.replay = true);
     node.serf.set_last_run(LastRun {
         former_members,
         ..LastRun::default()
@@ -333,10 +333,10 @@ fn a_node_that_has_left_shares_its_events_when_it_joins_its_former_members() {
 
 #[test]
 fn a_node_with_an_empty_snapshot_skips_events_from_before_its_join() {
-    let mut memory = Memory::default();
-    memory.marks.event = 1;
-    memory.members = vec![crate::serf::tests::member_record("me", MemberStatus::Alive)];
-    let mut node = start(&memory, |_| {});
+    let mut persisted = PersistedState::default();
+    persisted.marks.event = 1;
+    persisted.members = vec![crate::serf::tests::member_record("me", MemberStatus::Alive)];
+    let mut node = start(&persisted, |_| {});
     Remote {
         clock: 1,
         ..OTHER_CLUSTER
@@ -358,11 +358,11 @@ fn a_node_with_an_empty_snapshot_skips_events_from_before_its_join() {
 /// The snapshot lists no members, so only an inbound push/pull could have revealed the former cluster.
 #[test]
 fn dialling_an_unknown_cluster_ends_the_search_for_the_former_cluster() {
-    let mut memory = last_run();
-    memory.members.clear();
+    let mut persisted = last_run();
+    persisted.members.clear();
 
     for is_partial in [false, true] {
-        let mut node = start(&memory, |config| config.replay = true);
+        let mut node = start(&persisted, |config| config.replay = true);
         node.serf.set_last_run(LastRun {
             has_same_key: true,
             ..LastRun::default()
@@ -404,9 +404,9 @@ fn an_event_restored_from_the_snapshot_is_not_redelivered_after_compaction() {
 
 #[test]
 fn the_event_clock_advances_past_stored_events_and_peer_clocks() {
-    let mut memory = last_run();
-    memory.marks.event = 2;
-    let mut node = start(&memory, |_| {});
+    let mut persisted = last_run();
+    persisted.marks.event = 2;
+    let mut node = start(&persisted, |_| {});
     assert_eq!(node.serf.stats().event_time, 5);
     OTHER_CLUSTER.merge_into(&mut node);
     assert_eq!(node.serf.stats().event_time, 9);
@@ -415,9 +415,9 @@ fn the_event_clock_advances_past_stored_events_and_peer_clocks() {
 #[test]
 fn a_node_reports_the_age_of_the_oldest_event_that_it_knows_of() {
     for (clock, age_at_start) in [(0, 0), (1, 0), (2, 1000)] {
-        let mut memory = Memory::default();
-        memory.marks.event = clock;
-        let mut node = start(&memory, |_| {});
+        let mut persisted = PersistedState::default();
+        persisted.marks.event = clock;
+        let mut node = start(&persisted, |_| {});
 
         node.wait(secs(1));
         assert_eq!(flags(&mut node).events_age, age_at_start);
@@ -446,7 +446,7 @@ fn a_restarted_node_tells_peers_that_it_is_catching_up() {
     });
     for (mut node, behind) in [
         (restarted(), 9),
-        (start(&Memory::default(), |_| {}), 0),
+        (start(&PersistedState::default(), |_| {}), 0),
         (as_serf, 0),
     ] {
         gossip_event(&mut node, 7, "new");
@@ -526,9 +526,9 @@ fn events_sent_while_a_node_was_failed_count_as_handled_elsewhere() {
         (&["me"], 5, [true, true]),
         (&[], 0, [false, false]),
     ] {
-        let mut memory = last_run();
-        memory.marks.event_floor = 5;
-        let mut node = start(&memory, |_| {});
+        let mut persisted = last_run();
+        persisted.marks.event_floor = 5;
+        let mut node = start(&persisted, |_| {});
         node.wait(secs(2));
 
         let peer = Remote {
@@ -554,7 +554,7 @@ fn events_sent_while_a_node_was_failed_count_as_handled_elsewhere() {
 /// A push/pull with the node itself does not count as that join.
 #[test]
 fn events_from_before_the_first_join_count_as_handled_elsewhere() {
-    let mut node = start(&Memory::default(), |config| config.replay = true);
+    let mut node = start(&PersistedState::default(), |config| config.replay = true);
     Remote {
         live: &["me"],
         clock: 1,

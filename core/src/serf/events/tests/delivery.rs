@@ -9,7 +9,7 @@ use crate::swim::queue::Token;
 
 /// A node that has joined a cluster without events.
 fn member() -> TestNode {
-    let mut node = start(&Memory::default(), |config| config.replay = true);
+    let mut node = start(&PersistedState::default(), |config| config.replay = true);
     Remote {
         clock: 1,
         ..OLD_CLUSTER
@@ -85,7 +85,7 @@ fn a_second_gap_gets_its_whole_timeout_after_the_first_has_closed() {
 
 #[test]
 fn a_replay_does_not_wait_for_events_the_peer_no_longer_has() {
-    let mut node = start(&Memory::default(), |config| config.replay = true);
+    let mut node = start(&PersistedState::default(), |config| config.replay = true);
     let events: Vec<_> = (4488..5000).map(|ltime| (ltime, "new")).collect();
     fetch(&mut node, &events);
     assert_eq!(node.take().len(), 512);
@@ -288,7 +288,7 @@ fn an_event_waits_at_most_a_minute_for_the_first_join() {
         node
     };
     let sent = ["event 1 own", "gossip: event 1 own"];
-    let new_node = || start(&Memory::default(), |_| {});
+    let new_node = || start(&PersistedState::default(), |_| {});
 
     let mut node = queueing(new_node());
     assert_eq!(node.wait_for_output(secs(100)), secs(60));

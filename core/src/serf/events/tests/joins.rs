@@ -48,9 +48,9 @@ const NEW_NODE: PreviousRun = PreviousRun {
 
 impl PreviousRun {
     fn restart(self) -> Serf {
-        let mut memory = Memory::default();
+        let mut persisted = PersistedState::default();
         let record = |name: &&str| member_record(name, MemberStatus::Alive);
-        memory.members = self.members.iter().map(record).collect();
+        persisted.members = self.members.iter().map(record).collect();
         if self.has_events {
             let seen = |ltime| SeenEvent {
                 ltime,
@@ -58,8 +58,8 @@ impl PreviousRun {
                 name: "deploy".into(),
                 payload: b"v2"[..].into(),
             };
-            memory.marks.event = 4;
-            memory.events = (1..=3).map(seen).collect();
+            persisted.marks.event = 4;
+            persisted.events = (1..=3).map(seen).collect();
         }
 
         let own = facts("me");
@@ -67,7 +67,7 @@ impl PreviousRun {
         config.left = self.has_left;
         config.rejoin_after_leave = self.rejoins;
         config.replay = self.replays;
-        let mut serf = Serf::new(config, (*own).clone(), &memory, NOW);
+        let mut serf = Serf::new(config, (*own).clone(), &persisted, NOW);
         serf.set_last_run(LastRun {
             has_other_key: self.has_same_key == Some(false),
             has_same_key: self.has_same_key == Some(true),
@@ -498,13 +498,13 @@ fn a_new_cluster_without_events_skips_the_events_of_an_older_cluster() {
         ..INBOUND_FROM_OTHER_CLUSTER
     };
     // The snapshot has no events, but its clock shows that there were some.
-    let mut memory = Memory::default();
-    memory.marks.event = 3;
+    let mut persisted = PersistedState::default();
+    persisted.marks.event = 3;
 
     for (mut serf, sends, takes) in [
         (fresh_node(), false, false),
         (fresh_node(), true, true),
-        (node_with_window(&memory, 8192), false, true),
+        (node_with_window(&persisted, 8192), false, true),
     ] {
         NEW_PEER.deliver_to(&mut serf);
         if sends {
@@ -600,9 +600,9 @@ fn the_first_event_of_a_run_links_to_restored_events_only_if_peers_will_get_them
 
 #[test]
 fn the_first_restored_events_of_each_lamport_time_are_chained_unless_repair_is_off() {
-    let mut memory = Memory::default();
+    let mut persisted = PersistedState::default();
     for (ltime, place, name) in [(1, 0, "a"), (1, 1, "b"), (2, 0, "c"), (2, 1, "d"), (4, 0, "e")] {
-        memory.events.push(SeenEvent {
+        persisted.events.push(SeenEvent {
             ltime,
             place,
             name: name.into(),
@@ -610,7 +610,7 @@ fn the_first_restored_events_of_each_lamport_time_are_chained_unless_repair_is_o
         });
     }
     let restored_chain = |last_run: Serf| {
-        let serf = Serf::new(last_run.cx.config, (*facts("me")).clone(), &memory, NOW);
+        let serf = Serf::new(last_run.cx.config, (*facts("me")).clone(), &persisted, NOW);
         serf.events.ring_with_withheld().unwrap().1
     };
 

@@ -236,7 +236,7 @@ fn duplicates_are_still_detected_after_compaction_under_steady_traffic() {
 
 #[test]
 fn an_event_is_not_redelivered_after_its_hash_is_evicted() {
-    let mut serf = node_with_window(&Memory::default(), 1 << 20);
+    let mut serf = node_with_window(&PersistedState::default(), 1 << 20);
     serf.cx.config.records = false;
     let (events, cx) = (&mut serf.events, &mut serf.cx);
 
@@ -334,9 +334,9 @@ fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
 #[test]
 fn older_events_are_requested_only_if_the_event_buffer_exceeds_512() {
     for (window, asks) in [(8192, true), (512, false)] {
-        let mut memory = Memory::default();
-        memory.marks.event = 5;
-        let mut serf = node_with_window(&memory, window);
+        let mut persisted = PersistedState::default();
+        persisted.marks.event = 5;
+        let mut serf = node_with_window(&persisted, window);
         assert_eq!(
             serf.wants_older_events(&serf.local_state(false)),
             asks,
@@ -376,7 +376,7 @@ fn event_digests_ignore_differences_below_the_minimum_accepted_lamport_time() {
 #[test]
 fn late_events_of_a_long_burst_are_delivered_exactly_once() {
     let late: Vec<u64> = (1..8).map(|thousand| thousand * 1000).collect();
-    let mut serf = node_with_window(&Memory::default(), 8192);
+    let mut serf = node_with_window(&PersistedState::default(), 8192);
     for ltime in (1..=8000).filter(|ltime| !late.contains(ltime)) {
         gossip(&mut serf, event(ltime));
     }
@@ -409,7 +409,7 @@ fn late_events_of_a_long_burst_are_delivered_exactly_once() {
 
 #[test]
 fn event_hashes_are_dropped_when_they_leave_the_deduplication_window() {
-    let mut serf = node_with_window(&Memory::default(), 600);
+    let mut serf = node_with_window(&PersistedState::default(), 600);
     for ltime in 1..=1000 {
         gossip(&mut serf, event(ltime));
         assert_eq!(delivered_ltimes(&mut serf), [ltime]);
@@ -432,7 +432,7 @@ fn non_utf8_event(ltime: u64) -> Vec<u8> {
 /// It is rebroadcast once, but not delivered.
 #[test]
 fn an_event_with_a_non_utf8_name_does_not_block_later_events() {
-    let [mut serf, mut peer] = [(); 2].map(|()| node_with_window(&Memory::default(), 8192));
+    let [mut serf, mut peer] = [(); 2].map(|()| node_with_window(&PersistedState::default(), 8192));
     for node in [&mut serf, &mut peer] {
         gossip(node, event(1));
         gossip(node, event(3));
@@ -457,7 +457,7 @@ fn an_event_with_a_non_utf8_name_does_not_block_later_events() {
 
 #[test]
 fn non_utf8_events_are_tracked_only_within_the_deduplication_window() {
-    let mut serf = node_with_window(&Memory::default(), WINDOW);
+    let mut serf = node_with_window(&PersistedState::default(), WINDOW);
     for ltime in [1, 2 * WINDOW, 2, u64::MAX] {
         serf.user_message(NOW, &non_utf8_event(ltime));
     }

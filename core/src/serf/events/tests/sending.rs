@@ -221,7 +221,7 @@ fn events_delayed_by_the_join_lose_their_coalesce_flag_except_in_bursts() {
 #[test]
 fn a_full_gossip_queue_blocks_events_until_it_drains_or_the_node_leaves() {
     let full = || {
-        let mut serf = node_with_window(&Memory::default(), 64);
+        let mut serf = node_with_window(&PersistedState::default(), 64);
         for _ in 0..32 {
             if serf.has_room_for_event() {
                 serf.user_event("deploy", b"", false).unwrap();

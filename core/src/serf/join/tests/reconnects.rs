@@ -16,12 +16,12 @@ fn a_restarted_node_dials_only_members_that_were_alive() {
         (true, true, true, true),
         (false, false, false, false),
     ] {
-        let mut memory = Memory::default();
-        memory.members.extend(others.clone());
-        memory
+        let mut persisted = PersistedState::default();
+        persisted.members.extend(others.clone());
+        persisted
             .members
             .extend(has_live_member.then(|| record("a", MemberStatus::Alive)));
-        let mut node = TestNode::start(&memory, |config| {
+        let mut node = TestNode::start(&persisted, |config| {
             config.left = left;
             config.rejoin_after_leave = rejoin_after_leave;
         });
@@ -241,11 +241,11 @@ fn a_member_that_was_reaped_in_a_mass_failure_is_still_dialled() {
         facts: facts_with_tags("a", &[("fyrd-lost", "2")]),
         ..record("a", MemberStatus::Failed)
     };
-    let memory = Memory {
+    let persisted = PersistedState {
         members: vec![lost],
-        ..Memory::default()
+        ..PersistedState::default()
     };
-    let mut node = TestNode::start(&memory, |_| {});
+    let mut node = TestNode::start(&persisted, |_| {});
     assert_eq!(expect_next(&mut node, &["dial a@a"]), secs(30));
 }
 

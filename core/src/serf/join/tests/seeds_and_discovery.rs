@@ -6,7 +6,8 @@ use super::*;
 #[test]
 fn discovered_agents_are_joined_in_one_batch() {
     for (replay, dial) in [(false, "dial a b, skipping old events"), (true, "dial a b")] {
-        let mut node = TestNode::start(&Memory::default(), |config| config.replay = replay).ignoring(NOISE);
+        let mut node =
+            TestNode::start(&PersistedState::default(), |config| config.replay = replay).ignoring(NOISE);
         node.wait(secs(1));
         node.serf.handle_discovered(node.now, &["a", "me"].map(addr_of));
         node.wait(millis(60));
@@ -52,7 +53,7 @@ fn retry_join_repeats_until_a_seed_answers_or_the_limit_is_reached() {
     node.wait(secs(100));
     node.expect(&["join failed, again: None"]);
 
-    let mut node = TestNode::start(&Memory::default(), |config| config.replay = true).ignoring(NOISE);
+    let mut node = TestNode::start(&PersistedState::default(), |config| config.replay = true).ignoring(NOISE);
     start_retry_join(&mut node, Some(0));
     resolve(&mut node, &[("web", &["a"])]);
     node.expect(&["dial a"]);

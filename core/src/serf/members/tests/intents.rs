@@ -112,9 +112,9 @@ fn a_node_that_had_left_announces_its_return_after_the_first_push_pull() {
         (false, 5, false, &[]),
         (true, 5, true, &[]),
     ] {
-        let mut memory = Memory::default();
-        memory.marks.member = clock;
-        let mut node = TestNode::start(&memory, |config| config.left = has_left);
+        let mut persisted = PersistedState::default();
+        persisted.marks.member = clock;
+        let mut node = TestNode::start(&persisted, |config| config.left = has_left);
         if is_leaving {
             node.serf.begin_leave(node.now, Token(1));
         }

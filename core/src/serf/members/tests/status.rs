@@ -217,7 +217,7 @@ fn failed_and_left_members_are_reaped_after_their_own_timeouts() {
 
 #[test]
 fn with_snapshots_disabled_a_node_emits_no_snapshot_records() {
-    let mut node = TestNode::start(&Memory::default(), |config| config.records = false);
+    let mut node = TestNode::start(&PersistedState::default(), |config| config.records = false);
     node.alive("a");
     node.serf.incarnation_raised(&facts_of("a"));
     node.push_pull_with_failures(&[failure("x", 1)]);
@@ -237,13 +237,13 @@ fn a_full_member_list_drops_the_members_that_are_gone_longest() {
     });
     let mut members: Vec<_> = gone.collect();
     members.extend([record("a", Alive, 1), record("b", Left, 1)]);
-    let memory = Memory {
+    let persisted = PersistedState {
         members,
-        ..Memory::default()
+        ..PersistedState::default()
     };
     let mut config = restored(&[]).serf.config().clone();
     config.records = false;
-    let mut serf = Serf::new(config, (*facts_of("me")).clone(), &memory, START);
+    let mut serf = Serf::new(config, (*facts_of("me")).clone(), &persisted, START);
     serf.members.expire_missing_members(&mut serf.cx);
     assert_eq!((serf.member_count(), serf.status_of("b")), (MAX_MEMBERS, None));
 

@@ -116,8 +116,10 @@ fn a_query_is_delivered_only_if_all_filters_match() {
 /// They are also deleted from the snapshot.
 #[test]
 fn queries_older_than_the_query_buffer_are_ignored() {
-    let mut node = TestNode::start(&Memory::default(), |config| config.profile.serf.query_buffer = 4)
-        .ignoring(&["query", "gossip"]);
+    let mut node = TestNode::start(&PersistedState::default(), |config| {
+        config.profile.serf.query_buffer = 4
+    })
+    .ignoring(&["query", "gossip"]);
     for (ltime, expected) in [
         (1, &["store: query 1"][..]),
         (5, &["store: forget queries 1", "store: query 5"]),
@@ -131,15 +133,15 @@ fn queries_older_than_the_query_buffer_are_ignored() {
     assert_eq!((node.serf.stats().query_time, refused(&node)), (6, 1));
 
     // A restart deletes the stored queries that have left the window.
-    let mut memory = node.stored();
-    memory.marks.query = 7;
-    let mut next_run = TestNode::start(&memory, |config| config.profile.serf.query_buffer = 4);
+    let mut persisted = node.stored();
+    persisted.marks.query = 7;
+    let mut next_run = TestNode::start(&persisted, |config| config.profile.serf.query_buffer = 4);
     next_run.expect(&["store: forget queries 2"]);
 
     // The clock also covers stored queries that the stored clock lacks.
-    let mut memory = node.stored();
-    memory.marks.query = 0;
-    assert_eq!(TestNode::start(&memory, |_| {}).serf.stats().query_time, 6);
+    let mut persisted = node.stored();
+    persisted.marks.query = 0;
+    assert_eq!(TestNode::start(&persisted, |_| {}).serf.stats().query_time, 6);
 }
 
 #[test]

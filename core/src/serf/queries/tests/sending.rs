@@ -224,7 +224,9 @@ fn a_conflict_over_this_nodes_name_starts_exactly_one_vote() {
     report_conflict(&mut node, "me");
     node.expect(&["gossip: leave me 1"]);
 
-    let mut node = TestNode::start(&Memory::default(), |config| config.resolve_name_conflicts = false);
+    let mut node = TestNode::start(&PersistedState::default(), |config| {
+        config.resolve_name_conflicts = false
+    });
     report_conflict(&mut node, "me");
     node.expect(&[]);
 }

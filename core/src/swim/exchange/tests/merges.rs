@@ -18,7 +18,7 @@ fn reply(node: &mut TestNode) -> Vec<u8> {
 fn is_gossiped(node: &TestNode, name: &str) -> bool {
     let view = &node.swim.detector.liveness.view;
     let id = view.members.find(name).unwrap();
-    view.sender.queue.spot(Subject::Member(id)).is_some()
+    view.sender.queue.handle_of(Subject::Member(id)).is_some()
 }
 
 #[test]

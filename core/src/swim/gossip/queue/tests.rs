@@ -18,8 +18,8 @@ fn sent(queue: &mut GossipQueue, size: usize, limit: u32) -> Vec<u8> {
 fn a_new_message_reuses_the_buffer_of_a_replaced_one() {
     let mut queue = GossipQueue::default();
     let mut write = |name, text: &[u8]| {
-        let spot = queue.write(Subject::Node(name), None, |out| out.extend_from_slice(text));
-        let message = queue.message(spot);
+        let handle = queue.write(Subject::Node(name), None, |out| out.extend_from_slice(text));
+        let message = queue.message(handle);
         assert_eq!(message, text);
         message.as_ptr()
     };
@@ -33,13 +33,13 @@ fn a_new_message_reuses_the_buffer_of_a_replaced_one() {
 fn rewrite_replaces_the_older_message_even_with_a_stale_handle() {
     let mut queue = GossipQueue::default();
     let [x, y] = ["x", "y"].map(|name| queue.push(node(name), name.into(), None));
-    let nowhere = Spot {
+    let nowhere = QueueHandle {
         slot: 7,
         number: None,
     };
-    for (spot, text) in [(x, "1"), (y, "2"), (nowhere, "3")] {
+    for (handle, text) in [(x, "1"), (y, "2"), (nowhere, "3")] {
         let write = |out: &mut Vec<u8>| out.extend_from_slice(text.as_bytes());
-        let new = queue.rewrite(spot, Subject::Node("x"), write);
+        let new = queue.rewrite(handle, Subject::Node("x"), write);
         assert_eq!((queue.message(new), queue.len()), (text.as_bytes(), 2));
         assert_eq!((queue.message(x), new.slot), (&b""[..], x.slot));
     }
