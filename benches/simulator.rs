@@ -3,7 +3,7 @@
 //! `cargo bench --bench simulator` prints two tables, and with `-- memory` or `-- speed` only one of them.
 //! `-- all` also measures the memory of 10,000 and 30,000 nodes, which takes minutes.
 //!
-//! The simulated clusters are made with [`World::acquainted`]: all nodes know each other from the start. From
+//! The simulated clusters are made with [`World::preformed`]: all nodes know each other from the start. From
 //! then on, the nodes do all the work of real nodes: they compress, encrypt, decode and merge probes, gossip
 //! and push/pulls.
 //!
@@ -65,7 +65,7 @@ fn world(count: usize, profile: &str, compress: bool) -> World {
         link: Link::default(),
         ..WorldConfig::new(7)
     });
-    world.acquainted(count);
+    world.preformed(count);
     world
 }
 

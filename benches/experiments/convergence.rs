@@ -75,7 +75,7 @@ fn spread(nodes: usize, changes: usize, loss: f64, profile: Profile) -> String {
     config.profile = profile;
     (config.profile.push_pull_interval, config.profile.repair_interval) = (Duration::ZERO, Duration::ZERO);
     let mut world = World::new(config);
-    let hosts = world.acquainted(nodes);
+    let hosts = world.preformed(nodes);
     world.run_for(Duration::from_secs(5));
     world.net.links.change_all(|link| link.loss = loss);
     let mut delays = Samples::default();

@@ -75,7 +75,7 @@ fn row(nodes: usize, loss: f64) -> String {
     config.compress = false;
     config.profile = Profile::builtin("lan").expect("a profile that is compiled in");
     let mut world = World::new(config);
-    let mut hosts = world.acquainted(nodes);
+    let mut hosts = world.preformed(nodes);
     world.run_for(Duration::from_secs(5));
     let (mut events, mut tags, mut crashes) = (Heard::default(), Heard::default(), Heard::default());
     for time in 0..TIMES {

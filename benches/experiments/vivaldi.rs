@@ -109,7 +109,7 @@ fn learn(topology: &Topology, seed: u64) -> f64 {
     let mut config = WorldConfig::new(seed);
     config.compress = false;
     let mut world = World::new(config);
-    let hosts = world.acquainted(truth.len());
+    let hosts = world.preformed(truth.len());
     for (i, row) in truth.iter().enumerate() {
         for (j, rtt) in row.iter().enumerate() {
             let link = Link::steady(Duration::from_secs_f64(rtt / 2.0));

@@ -17,6 +17,7 @@ mod addresses;
 pub mod campaign;
 #[cfg(feature = "campaign")]
 pub mod check;
+mod compat;
 mod config;
 mod disk;
 mod event;
@@ -454,13 +455,13 @@ impl World {
 
     /// Adds this number of hosts that know each other from the start. Use this for worlds that are too large
     /// to form by joining. The hosts have no broadcasts to send, and their listeners have received no events.
-    pub fn acquainted(&mut self, count: usize) -> Vec<HostId> {
-        self.acquainted_with(count, |_| {})
+    pub fn preformed(&mut self, count: usize) -> Vec<HostId> {
+        self.preformed_with(count, |_| {})
     }
 
-    /// Like [`World::acquainted`]. `change` adapts the configuration of each host. If that asks for records, the host
+    /// Like [`World::preformed`]. `change` adapts the configuration of each host. If that asks for records, the host
     /// has all others on its disk.
-    pub fn acquainted_with(&mut self, count: usize, change: impl Fn(&mut NodeConfig)) -> Vec<HostId> {
+    pub fn preformed_with(&mut self, count: usize, change: impl Fn(&mut NodeConfig)) -> Vec<HostId> {
         let hosts: Vec<HostId> = (0..count)
             .map(|i| self.add_with(&format!("n{i}"), &change))
             .collect();

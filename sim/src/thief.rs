@@ -101,7 +101,7 @@ impl Thief {
     fn start_rotation(&mut self, world: &mut World) {
         let host = world.host(self.host);
         if host.keys.is_as_serf
-            || host.keys.led.iter().any(|led| led.is_running()) && self.rng.random_range(0..20) > 0
+            || host.keys.led.iter().any(|run| run.is_running()) && self.rng.random_range(0..20) > 0
         {
             return;
         }

@@ -188,7 +188,7 @@ struct Run<'a> {
     /// The hosts that are in their first join, or in a restart up to their next start.
     in_transit: BTreeSet<HostId>,
     deliveries: Deliveries,
-    is_acquainted: bool,
+    is_preformed: bool,
     falsely_failed: BTreeSet<String>,
     false_positives: usize,
     spreads: BTreeMap<String, EventSpread>,
@@ -237,7 +237,7 @@ impl<'a> Run<'a> {
             replaced: BTreeSet::new(),
             deliveries: Deliveries::default(),
             in_transit: BTreeSet::new(),
-            is_acquainted: false,
+            is_preformed: false,
             falsely_failed: BTreeSet::new(),
             false_positives: 0,
             spreads: BTreeMap::new(),
@@ -417,9 +417,9 @@ impl<'a> Run<'a> {
     fn start_preformed(&mut self, change: fn(&mut NodeConfig)) {
         let nodes = self.trial.nodes;
         self.report_progress("starting", 0.0);
-        self.hosts = self.world.acquainted_with(nodes, change);
+        self.hosts = self.world.preformed_with(nodes, change);
         self.alive = vec![nodes - 1; nodes];
-        self.is_acquainted = true;
+        self.is_preformed = true;
     }
 
     /// Adds the node with this index. Gateways come first, and nodes behind NAT last.
@@ -600,7 +600,7 @@ impl<'a> Run<'a> {
         };
         Report {
             nodes: self.trial.nodes,
-            acquainted: self.is_acquainted,
+            acquainted: self.is_preformed,
             profile: self.trial.profile.name.clone(),
             network: self.trial.network,
             loss: self.trial.loss,

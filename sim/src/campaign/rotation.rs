@@ -129,9 +129,9 @@ impl Run {
             self.watch.run_for(&mut self.world, Duration::from_millis(100));
         }
 
-        let led = self.world.host(leader).keys.led.last();
-        let last = led.and_then(|led| led.progress.last()).cloned();
-        if !led.is_some_and(|led| led.is_done()) || !self.check_completion(&running) {
+        let rotation = self.world.host(leader).keys.led.last();
+        let last = rotation.and_then(|rotation| rotation.progress.last()).cloned();
+        if !rotation.is_some_and(|rotation| rotation.is_done()) || !self.check_completion(&running) {
             self.findings.push(Finding {
                 at: self.world.now(),
                 promise: "in a clean network a rotation succeeds",
@@ -151,7 +151,12 @@ impl Run {
     }
 
     pub(super) fn is_leading(&self, host: HostId) -> bool {
-        self.world.host(host).keys.led.iter().any(|led| led.is_running())
+        self.world
+            .host(host)
+            .keys
+            .led
+            .iter()
+            .any(|rotation| rotation.is_running())
     }
 
     /// Starts a rotation as `fyrd keys rotate` does with default flags.
@@ -168,8 +173,9 @@ impl Run {
             skip,
             rejoin_wait: REJOIN_WAIT,
         };
-        self.world
-            .rotate(leader, plan, new, |led| led.least_members = least_members);
+        self.world.rotate(leader, plan, new, |rotation| {
+            rotation.least_members = least_members
+        });
     }
 
     /// Marks the rotation complete and returns true if these hosts all have only the same new key. Hosts added later

@@ -10,7 +10,7 @@ use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::{Role, Run, Theft, Trouble};
-use crate::check::{Finding, HandWins, Readable, TrueSuccess};
+use crate::check::{Finding, ManualRekeySucceeds, Readable, TrueSuccess};
 use crate::thief::{Tactic, Thief, draw_key};
 use crate::{HostId, Power};
 use fyrd_core::rotation::{Change, Plan, Progress};
@@ -71,9 +71,9 @@ impl Run {
         self.world.rotate(leader, Plan::Ordinary { skip }, key, |_| {});
 
         let is_surveying = |run: &Run| {
-            let led = run.world.host(leader).keys.led.last().expect("a rotation");
+            let rotation = run.world.host(leader).keys.led.last().expect("a rotation");
             let is_surveyed = |(_, progress): &(_, Progress)| matches!(progress, Progress::Surveyed(_));
-            led.is_running() && !led.progress.iter().any(is_surveyed)
+            rotation.is_running() && !rotation.progress.iter().any(is_surveyed)
         };
         while is_surveying(self) {
             self.world.run_for(Duration::from_micros(100));
@@ -119,12 +119,13 @@ impl Run {
                 .keys
                 .led
                 .last()
-                .is_some_and(|led| led.is_done() && matches!(led.plan, Plan::Exclusive { .. }))
+                .is_some_and(|rotation| rotation.is_done() && matches!(rotation.plan, Plan::Exclusive { .. }))
         }) {
             return;
         }
 
-        self.watch.replace(vec![Box::new(HandWins::new(stolen))]);
+        self.watch
+            .replace(vec![Box::new(ManualRekeySucceeds::new(stolen))]);
         self.change_by_hand(&mut thief, remaining);
     }
 
@@ -139,8 +140,9 @@ impl Run {
             key: key.clone(),
             hosts,
         };
-        self.world
-            .rotate(leader, plan, key, |led| led.notes = vec!["revoked".to_owned()]);
+        self.world.rotate(leader, plan, key, |rotation| {
+            rotation.notes = vec!["revoked".to_owned()]
+        });
     }
 
     /// Injects faults until all rotations have ended or timed out. Then ends the faults.

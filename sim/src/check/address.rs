@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::lasting::ConditionTimer;
 use super::members::{find, is_at};
-use super::{Checker, Sight, lacks_gateway};
+use super::{Checker, WorldView, lacks_gateway};
 use crate::{HostId, Power};
 use fyrd_core::node::{LocalAddress, Obstacle, Reach, Reachability};
 use fyrd_core::serf::MemberStatus;
@@ -16,7 +16,7 @@ use fyrd_core::time::Time;
 /// Promises that a host with some working address announces one in time.
 ///
 /// If the cluster was healthy before a host's network changed or a gateway stopped, all members also list the host there
-/// by the same deadline. After other faults, the lists have the time of [`LivingStay`](super::LivingStay).
+/// by the same deadline. After other faults, the lists have the time of [`EventualAccuracy`](super::EventualAccuracy).
 #[derive(Debug, Default)]
 pub struct KeepsAddress {
     network_states: Vec<HostNetworkState>,
@@ -71,88 +71,87 @@ struct HostNetworkState {
 }
 
 impl HostNetworkState {
-    fn all(sight: &Sight<'_>) -> Vec<HostNetworkState> {
-        sight
-            .world
+    fn all(view: &WorldView<'_>) -> Vec<HostNetworkState> {
+        view.world
             .hosts()
-            .map(|id| HostNetworkState::of(sight, id))
+            .map(|id| HostNetworkState::of(view, id))
             .collect()
     }
 
-    fn of(sight: &Sight<'_>, id: HostId) -> HostNetworkState {
-        let standing = sight.standing(id);
+    fn of(view: &WorldView<'_>, id: HostId) -> HostNetworkState {
+        let host_state = view.host_state(id);
         HostNetworkState {
-            life: standing.life,
-            is_running: standing.power != Power::Down && !standing.departed,
-            source: sight.world.net.routed(id),
-            is_behind_nat: sight.world.net.links.is_behind_nat(id),
-            is_main_open: sight.world.net.is_main_open(id),
+            life: host_state.life,
+            is_running: host_state.power != Power::Down && !host_state.departed,
+            source: view.world.net.routed(id),
+            is_behind_nat: view.world.net.links.is_behind_nat(id),
+            is_main_open: view.world.net.is_main_open(id),
         }
     }
 }
 
 /// Returns the short deadline, for a local change or the loss of a gateway, and the long one, for anything else.
-fn deadlines(sight: &Sight<'_>) -> (Duration, Duration) {
-    let is_wan = sight.world.config.profile.probe_interval > Duration::from_secs(1);
+fn deadlines(view: &WorldView<'_>) -> (Duration, Duration) {
+    let is_wan = view.world.config.profile.probe_interval > Duration::from_secs(1);
     let times = if is_wan { 3 } else { 1 };
     (Duration::from_secs(15) * times, Duration::from_secs(60) * times)
 }
 
 /// The running hosts that watch their address, each with the state of that address.
-fn hosts_tracking_addresses<'a>(sight: &'a Sight<'a>) -> impl Iterator<Item = (HostId, Reachability)> {
-    let hosts_tracking_addresses = sight
-        .citizens()
-        .filter(|&id| sight.world.host(id).follows_addresses);
-    hosts_tracking_addresses.map(|id| (id, sight.world.node(id).reachability()))
+fn hosts_tracking_addresses<'a>(view: &'a WorldView<'a>) -> impl Iterator<Item = (HostId, Reachability)> {
+    let hosts_tracking_addresses = view
+        .active_hosts()
+        .filter(|&id| view.world.host(id).follows_addresses);
+    hosts_tracking_addresses.map(|id| (id, view.world.node(id).reachability()))
 }
 
 /// Returns true if packets to the announced address arrive, and the host uses it.
-fn address_works(sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
-    let net = &sight.world.net;
+fn address_works(view: &WorldView<'_>, id: HostId, state: &Reachability) -> bool {
+    let net = &view.world.net;
     match state.reach {
         Reach::Direct { .. } => net.is_routable(id, state.address.ip()) && !net.links.is_behind_nat(id),
-        Reach::Relayed { .. } => sight
-            .citizens()
-            .any(|gateway| relays(sight, gateway, id, state.address)),
+        Reach::Relayed { .. } => view
+            .active_hosts()
+            .any(|gateway| relays(view, gateway, id, state.address)),
         _ => false,
     }
 }
 
 /// Returns true if a running gateway forwards the packets for this address to the guest.
-fn relays(sight: &Sight<'_>, gateway: HostId, guest: HostId, address: SocketAddr) -> bool {
-    let world = sight.world;
+fn relays(view: &WorldView<'_>, gateway: HostId, guest: HostId, address: SocketAddr) -> bool {
+    let world = view.world;
     let mut guests = world.node(gateway).guests(world.host(gateway).clock(&world.net));
     world.net.is_routable(gateway, address.ip())
-        && guests.any(|(name, port)| **name == *sight.name(guest) && port == address.port())
+        && guests.any(|(name, port)| **name == *view.name(guest) && port == address.port())
 }
 
 /// Returns true if the host lists a member as alive at an address that the member has lost. A connectivity check that
 /// asks this member fails. Guests are never asked.
-fn lists_lost_address(sight: &Sight<'_>, id: HostId) -> bool {
-    let members = sight.world.node(id).members();
-    let may_be_asked = |other: &HostId| *other != id && sight.world.node(*other).via().is_none();
-    sight.citizens().filter(may_be_asked).any(|other| {
-        find(&members, sight.name(other)).is_some_and(|member| {
-            member.status == MemberStatus::Alive && !sight.world.net.is_routable(other, member.addr.ip())
+fn lists_lost_address(view: &WorldView<'_>, id: HostId) -> bool {
+    let members = view.world.node(id).members();
+    let may_be_asked = |other: &HostId| *other != id && view.world.node(*other).via().is_none();
+    view.active_hosts().filter(may_be_asked).any(|other| {
+        find(&members, view.name(other)).is_some_and(|member| {
+            member.status == MemberStatus::Alive && !view.world.net.is_routable(other, member.addr.ip())
         })
     })
 }
 
 impl KeepsAddress {
     /// Sets the deadlines for what has changed since the last check.
-    fn note_changes(&mut self, sight: &Sight<'_>) {
-        let before = std::mem::replace(&mut self.network_states, HostNetworkState::all(sight));
+    fn note_changes(&mut self, view: &WorldView<'_>) {
+        let before = std::mem::replace(&mut self.network_states, HostNetworkState::all(view));
         if before == self.network_states {
             return;
         }
 
-        self.changed = sight.now;
+        self.changed = view.now;
         self.broken.clear();
         self.is_settled &= before.len() == self.network_states.len();
 
-        let (short, long) = deadlines(sight);
-        for (id, (old, new)) in sight.world.hosts().zip(before.iter().zip(&self.network_states)) {
-            let is_gateway = sight.world.host(id).gateway.is_some();
+        let (short, long) = deadlines(view);
+        for (id, (old, new)) in view.world.hosts().zip(before.iter().zip(&self.network_states)) {
+            let is_gateway = view.world.host(id).gateway.is_some();
             let has_stopped = old.is_running && !new.is_running;
             let has_moved = old.source != new.source;
             let is_outage = old.source.is_none() || new.source.is_none();
@@ -163,9 +162,9 @@ impl KeepsAddress {
                 *time = if has_moved { short } else { long }.max(*time);
             }
             if is_gateway && (has_stopped || has_moved) {
-                for guest in sight
-                    .citizens()
-                    .filter(|&id| sight.world.node(id).via().is_some())
+                for guest in view
+                    .active_hosts()
+                    .filter(|&id| view.world.node(id).via().is_some())
                 {
                     let time = self.due.entry(guest).or_default();
                     *time = if has_stopped { short } else { long }.max(*time);
@@ -174,21 +173,20 @@ impl KeepsAddress {
         }
     }
 
-    fn check_lists(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        let waited = sight.now.since(self.changed);
+    fn check_lists(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        let waited = view.now.since(self.changed);
         let mut open = BTreeMap::new();
         // A member whose own address is still broken may miss the moves of others.
         let longest = self.due.values().copied().max().unwrap_or_default();
-        for (id, state) in hosts_tracking_addresses(sight).filter(|(id, _)| self.due.contains_key(id)) {
+        for (id, state) in hosts_tracking_addresses(view).filter(|(id, _)| self.due.contains_key(id)) {
             let misses = |observer: &HostId| {
-                let members = sight.world.node(*observer).members();
-                !is_at(find(&members, sight.name(id)), state.address)
+                let members = view.world.node(*observer).members();
+                !is_at(find(&members, view.name(id)), state.address)
             };
-            let fault = if address_works(sight, id, &state) {
-                sight
-                    .citizens()
+            let fault = if address_works(view, id, &state) {
+                view.active_hosts()
                     .find(misses)
-                    .map(|observer| format!("{} does not list it", sight.name(observer)))
+                    .map(|observer| format!("{} does not list it", view.name(observer)))
             } else {
                 Some("that does not work".to_owned())
             };
@@ -196,7 +194,7 @@ impl KeepsAddress {
                 Some(fault) if waited > longest => {
                     report.push(format!(
                         "{waited:?} after the change, {} has {state:?}, and {fault}",
-                        sight.name(id)
+                        view.name(id)
                     ));
                 }
                 Some(_) => {
@@ -215,52 +213,50 @@ impl Checker for KeepsAddress {
         "a host that has a working address is alive there in time"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        self.note_changes(sight);
-        self.is_settled &= sight.calm_since.is_some() && sight.world.net.links.is_healthy();
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        self.note_changes(view);
+        self.is_settled &= view.calm_since.is_some() && view.world.net.links.is_healthy();
         if !self.is_settled {
             self.due.clear();
         }
-        if sight.calm_since.is_none() {
+        if view.calm_since.is_none() {
             self.broken.clear();
             return;
         }
 
         if !self.due.is_empty() {
-            self.check_lists(sight, report);
+            self.check_lists(view, report);
         }
 
-        let Some(views) = sight.views else { return };
+        let Some(views) = view.views else { return };
         let mut all_work = true;
-        sight.count(hosts_tracking_addresses(sight).count());
-        for (id, _) in hosts_tracking_addresses(sight).filter(|(id, state)| !address_works(sight, *id, state))
-        {
+        view.count(hosts_tracking_addresses(view).count());
+        for (id, _) in hosts_tracking_addresses(view).filter(|(id, state)| !address_works(view, *id, state)) {
             all_work = false;
             // Only a member at an address that this host knows can test its own. Seeds are dialled less often.
-            let members = sight.world.node(id).members();
+            let members = view.world.node(id).members();
             let is_known = |other| {
-                find(&members, sight.name(other))
-                    .is_some_and(|member| sight.world.net.is_routable(other, member.addr.ip()))
+                find(&members, view.name(other))
+                    .is_some_and(|member| view.world.net.is_routable(other, member.addr.ip()))
             };
-            let has_witness = sight.citizens().filter(|other| *other != id).any(is_known);
-            if sight.world.net.routed(id).is_some() && has_witness {
+            let has_witness = view.active_hosts().filter(|other| *other != id).any(is_known);
+            if view.world.net.routed(id).is_some() && has_witness {
                 self.broken.note(id);
             }
         }
 
-        for id in self.broken.take_overdue(sight.now, deadlines(sight).1) {
-            let state = sight.world.node(id).reachability();
-            report.push(format!("{} still has {state:?}", sight.name(id)));
+        for id in self.broken.take_overdue(view.now, deadlines(view).1) {
+            let state = view.world.node(id).reachability();
+            report.push(format!("{} still has {state:?}", view.name(id)));
         }
 
         if self.due.is_empty() {
             let lists_all = |observer: HostId| {
-                let view = views[observer.0].as_deref().unwrap_or_default();
-                sight
-                    .citizens()
-                    .all(|id| is_at(find(view, sight.name(id)), sight.world.node(id).address()))
+                let list = views[observer.0].as_deref().unwrap_or_default();
+                view.active_hosts()
+                    .all(|id| is_at(find(list, view.name(id)), view.world.node(id).address()))
             };
-            self.is_settled = all_work && sight.citizens().all(lists_all);
+            self.is_settled = all_work && view.active_hosts().all(lists_all);
         }
     }
 
@@ -274,61 +270,61 @@ impl Checker for AdmitsFailure {
         "a host without a working address says so, and accuses nobody"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        let world = sight.world;
-        let links = &sight.world.net.links;
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        let world = view.world;
+        let links = &view.world.net.links;
         let is_stalled = |id| world.host(id).power() == Power::Frozen || world.host(id).is_blocked();
-        let has_gateway = sight.citizens().any(|id| world.host(id).gateway.is_some());
+        let has_gateway = view.active_hosts().any(|id| world.host(id).gateway.is_some());
         let cannot_get_gateway =
             !has_gateway && lacks_gateway(world) && links.is_calm() && !world.hosts().any(is_stalled);
 
         // While other hosts change their networks, the host may find no member whose list it can read.
-        let network_states = HostNetworkState::all(sight);
+        let network_states = HostNetworkState::all(view);
         if std::mem::replace(&mut self.network_states, network_states) != self.network_states {
             self.unreported.clear();
         }
 
         let before = std::mem::take(&mut self.admitted);
-        for (id, state) in hosts_tracking_addresses(sight) {
+        for (id, state) in hosts_tracking_addresses(view) {
             let is_member = |other: HostId| {
-                !links.is_behind_nat(other) && world.node(id).status_of(sight.name(other)).is_some()
+                !links.is_behind_nat(other) && world.node(id).status_of(view.name(other)).is_some()
             };
             if state.obstacle().is_some() {
-                sight.count(1);
+                view.count(1);
                 self.admitted.push(id);
                 if before.contains(&id)
-                    && sight.suspicions[id.0] > 0
+                    && view.suspicions[id.0] > 0
                     && state
                         .confirmed
                         .is_none_or(|at| world.host(id).clock(&world.net).since(at) > super::CHECK_INTERVAL)
                 {
                     // It still gets the acks to its probes (docs/internals/guarantees.md#guarantees).
                     if state.obstacle() == Some(Obstacle::NoPort) && world.node(id).awaits_first_address() {
-                        sight.count_exemption("suspected: while waiting for the first port");
+                        view.count_exemption("suspected: while waiting for the first port");
                         continue;
                     }
                     report.push(format!(
                         "{} suspects others, although it has {state:?}",
-                        sight.name(id)
+                        view.name(id)
                     ));
                 }
-            } else if cannot_get_gateway && links.is_behind_nat(id) && sight.citizens().any(is_member) {
-                sight.count(1);
+            } else if cannot_get_gateway && links.is_behind_nat(id) && view.active_hosts().any(is_member) {
+                view.count(1);
                 // A gateway that has left keeps relaying until its process stops.
                 let mut running = world
                     .hosts()
                     .filter(|&other| world.host(other).power() == Power::Up);
-                if !running.any(|gateway| relays(sight, gateway, id, state.address)) {
+                if !running.any(|gateway| relays(view, gateway, id, state.address)) {
                     self.unreported.note(id);
                 }
             }
         }
 
-        for id in self.unreported.take_overdue(sight.now, deadlines(sight).1) {
+        for id in self.unreported.take_overdue(view.now, deadlines(view).1) {
             let state = world.node(id).reachability();
             report.push(format!(
                 "{} is behind NAT without a gateway, but has {state:?}",
-                sight.name(id)
+                view.name(id)
             ));
         }
     }
@@ -340,12 +336,12 @@ impl Checker for AdmitsFailure {
 
 impl Returns {
     /// Records the host's first confirmed address. Returns true if that is its main address.
-    fn record_first_address(&mut self, sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
-        let main = sight.world.net.main_address(id);
-        let life = sight.standing(id).life;
+    fn record_first_address(&mut self, view: &WorldView<'_>, id: HostId, state: &Reachability) -> bool {
+        let main = view.world.net.main_address(id);
+        let life = view.host_state(id).life;
         self.first.retain(|host, (then, _)| *host != id || *then == life);
         if state.confirmed.is_some() && matches!(state.reach, Reach::Direct { .. }) {
-            let is_main = state.address.ip() == main.ip && address_works(sight, id, state);
+            let is_main = state.address.ip() == main.ip && address_works(view, id, state);
             self.first
                 .entry(id)
                 .or_insert((life, is_main.then(|| main.clone())));
@@ -370,31 +366,30 @@ impl Checker for Returns {
         "a host returns to the address that first worked"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        let net = &sight.world.net;
-        let before = std::mem::replace(&mut self.running, sight.citizens().collect());
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        let net = &view.world.net;
+        let before = std::mem::replace(&mut self.running, view.active_hosts().collect());
         // A host that stops fails the connectivity check that asks it. That is a further change, with the long deadline.
         let has_stopped = !before.is_subset(&self.running);
 
-        for (id, state) in hosts_tracking_addresses(sight) {
-            let has_first = self.record_first_address(sight, id, &state);
+        for (id, state) in hosts_tracking_addresses(view) {
+            let has_first = self.record_first_address(view, id, &state);
             let main = net.addr(id).ip();
             // Guests are exempt, because they wait longer between attempts.
-            let is_on_fallback = state.address.ip() != main && sight.world.node(id).via().is_none();
+            let is_on_fallback = state.address.ip() != main && view.world.node(id).via().is_none();
             if !net.has_main_address(id) {
                 self.lost.insert(id);
-            } else if !is_on_fallback || has_stopped || sight.calm_since.is_none() || !net.links.is_healthy()
-            {
+            } else if !is_on_fallback || has_stopped || view.calm_since.is_none() || !net.links.is_healthy() {
                 self.lost.remove(&id);
-            } else if lists_lost_address(sight, id) && self.lost.remove(&id) {
-                sight.count_exemption("slow return: a member is listed at a lost address");
+            } else if lists_lost_address(view, id) && self.lost.remove(&id) {
+                view.count_exemption("slow return: a member is listed at a lost address");
             }
             let is_open = net.is_routable(id, main) && !net.links.is_behind_nat(id);
-            let has_witness = sight
-                .citizens()
+            let has_witness = view
+                .active_hosts()
                 .any(|other| other != id && !net.links.is_behind_nat(other));
-            if has_first && is_on_fallback && is_open && has_witness && sight.calm_since.is_some() {
-                sight.count(1);
+            if has_first && is_on_fallback && is_open && has_witness && view.calm_since.is_some() {
+                view.count(1);
                 self.late.note(id);
                 if self.lost.contains(&id) {
                     self.late_after_loss.note(id);
@@ -402,11 +397,11 @@ impl Checker for Returns {
             }
         }
 
-        let (short, long) = deadlines(sight);
+        let (short, long) = deadlines(view);
         for (late, deadline) in [(&mut self.late_after_loss, short), (&mut self.late, long)] {
-            for id in late.take_overdue(sight.now, deadline) {
-                let name = sight.name(id);
-                let state = sight.world.node(id).reachability();
+            for id in late.take_overdue(view.now, deadline) {
+                let name = view.name(id);
+                let state = view.world.node(id).reachability();
                 report.push(format!(
                     "{deadline:?} after {} works again, {name} has {state:?}",
                     net.addr(id)
@@ -425,39 +420,39 @@ impl Checker for StaysPut {
         "a host keeps an address of its own that works"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
         self.settled
-            .retain(|&id, (then, _)| *then == HostNetworkState::of(sight, id));
+            .retain(|&id, (then, _)| *then == HostNetworkState::of(view, id));
 
-        for (id, state) in hosts_tracking_addresses(sight) {
-            if !sight.world.net.is_main_open(id) || sight.world.net.links.is_behind_nat(id) {
-                self.outages.insert(id, sight.now);
+        for (id, state) in hosts_tracking_addresses(view) {
+            if !view.world.net.is_main_open(id) || view.world.net.links.is_behind_nat(id) {
+                self.outages.insert(id, view.now);
             }
             let is_recovering = self
                 .outages
                 .get(&id)
-                .is_some_and(|at| sight.now.since(*at) < deadlines(sight).0);
+                .is_some_and(|at| view.now.since(*at) < deadlines(view).0);
             let is_direct = matches!(state.reach, Reach::Direct { .. });
             match self.settled.get(&id) {
                 Some(&(_, address))
-                    if address != state.address && state.address == sight.world.net.addr(id) =>
+                    if address != state.address && state.address == view.world.net.addr(id) =>
                 {
                     self.settled.remove(&id);
                 }
                 Some(&(_, address)) if !is_direct || address != state.address => {
-                    report.push(format!("{} has left {address} for {state:?}", sight.name(id)));
+                    report.push(format!("{} has left {address} for {state:?}", view.name(id)));
                     self.settled.remove(&id);
                 }
-                Some(_) => sight.count(1),
+                Some(_) => view.count(1),
                 None => {
                     // An earlier confirmation may be from before the last change.
-                    let clock = sight.world.host(id).clock(&sight.world.net);
+                    let clock = view.world.host(id).clock(&view.world.net);
                     let is_confirmed = state
                         .confirmed
                         .is_some_and(|at| clock.since(at) < super::CHECK_INTERVAL);
-                    if is_direct && is_confirmed && !is_recovering && address_works(sight, id, &state) {
+                    if is_direct && is_confirmed && !is_recovering && address_works(view, id, &state) {
                         self.settled
-                            .insert(id, (HostNetworkState::of(sight, id), state.address));
+                            .insert(id, (HostNetworkState::of(view, id), state.address));
                     }
                 }
             }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::lasting::ConditionTimer;
-use super::{Checker, Sight, Standing};
+use super::{Checker, HostState, WorldView};
 use crate::HostId;
 use fyrd_core::bounds::{MAX_ADDRESS_DISPUTES, MAX_RELAYS};
 use fyrd_core::node::{HELD_OUTPUT, Node};
@@ -52,9 +52,9 @@ const STREAMS_PER_GUEST: usize = 128;
 
 /// The highest number of entries in a table. It follows from the bounds of the core and the number of names
 /// in this world.
-fn bound(table: &str, node: &Node, sight: &Sight<'_>) -> usize {
-    let names = sight.world.hosts().count();
-    let serf = &sight.world.config.profile.serf;
+fn bound(table: &str, node: &Node, view: &WorldView<'_>) -> usize {
+    let names = view.world.hosts().count();
+    let serf = &view.world.config.profile.serf;
     // Queues are cut to their limit only at each check, so they may exceed it for a while.
     let queue = serf.max_queue_depth * 2;
 
@@ -93,27 +93,27 @@ impl Checker for WithinBounds {
         "every queue, map and table stays within its bound"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
         // While hosts come and go, suspicions can follow each other without a break.
-        let timeouts = sight.timeouts.detect;
-        let is_settled = |standing: &Standing| sight.now.since(standing.since) > timeouts;
-        let settled = sight.standings.iter().all(is_settled);
+        let timeouts = view.timeouts.detect;
+        let is_settled = |state: &HostState| view.now.since(state.since) > timeouts;
+        let settled = view.standings.iter().all(is_settled);
 
-        for id in sight.world.hosts() {
-            let Some(node) = sight.world.host(id).node() else {
+        for id in view.world.hosts() {
+            let Some(node) = view.world.host(id).node() else {
                 continue;
             };
-            sight.count(1);
+            view.count(1);
             let stats = node.stats();
             let is_alone = stats.members - stats.failed - stats.left <= 1;
-            let dials = sight.world.host(id).transport.exchanges.values();
-            let dials = dials.filter(|dial| sight.now <= dial.deadline).count();
+            let dials = view.world.host(id).transport.exchanges.values();
+            let dials = dials.filter(|dial| view.now <= dial.deadline).count();
             for (table, len) in node.lengths() {
-                let bound = bound(table, node, sight);
+                let bound = bound(table, node, view);
                 if len > bound {
                     report.push(format!(
                         "{} holds {len} {table}, at most {bound} may be",
-                        sight.name(id)
+                        view.name(id)
                     ));
                 }
 
@@ -129,14 +129,14 @@ impl Checker for WithinBounds {
             }
         }
 
-        if sight.calm_since.is_none() {
+        if view.calm_since.is_none() {
             self.non_empty.clear();
             return;
         }
-        for (id, table) in self.non_empty.take_overdue(sight.now, NON_EMPTY_MAX) {
+        for (id, table) in self.non_empty.take_overdue(view.now, NON_EMPTY_MAX) {
             report.push(format!(
                 "{}: {table} were never empty for {NON_EMPTY_MAX:?}",
-                sight.name(id)
+                view.name(id)
             ));
         }
     }

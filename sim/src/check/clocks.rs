@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Checker, Sight};
+use super::{Checker, WorldView};
 use crate::HostId;
 
 /// Promises that the incarnation and the Lamport times of a node never become lower.
@@ -10,7 +10,7 @@ use crate::HostId;
 /// A node with a store must continue with the state on its disk after a restart. A node without a store
 /// starts from zero.
 #[derive(Debug, Default)]
-pub struct NeverBack {
+pub struct MonotonicClocks {
     /// Each host's clocks at the last check.
     known: BTreeMap<HostId, HostClocks>,
 }
@@ -25,14 +25,14 @@ struct HostClocks {
 
 const CLOCKS: [&str; 4] = ["incarnation", "member time", "event time", "query time"];
 
-impl Checker for NeverBack {
+impl Checker for MonotonicClocks {
     fn promise(&self) -> &'static str {
         "incarnation and Lamport times never run back"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        for id in sight.world.hosts() {
-            let Some(node) = sight.world.host(id).node() else {
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        for id in view.world.hosts() {
+            let Some(node) = view.world.host(id).node() else {
                 continue;
             };
 
@@ -43,8 +43,8 @@ impl Checker for NeverBack {
                 stats.event_time,
                 stats.query_time,
             ];
-            let life = sight.standing(id).life;
-            let marks = sight.world.host(id).store.flushed();
+            let life = view.host_state(id).life;
+            let marks = view.world.host(id).store.flushed();
             let stored = [
                 u64::from(marks.incarnation),
                 marks.member,
@@ -59,15 +59,15 @@ impl Checker for NeverBack {
             };
             let before = match self.known.insert(id, clocks) {
                 Some(last) if last.life == life => last.in_memory,
-                Some(last) if sight.world.host(id).config.records => last.stored,
+                Some(last) if view.world.host(id).config.records => last.stored,
                 _ => continue,
             };
-            sight.count(1);
+            view.count(1);
             for ((what, before), time) in CLOCKS.iter().zip(before).zip(times) {
                 if time < before {
                     report.push(format!(
                         "the {what} of {} went from {before} to {time}",
-                        sight.name(id)
+                        view.name(id)
                     ));
                 }
             }

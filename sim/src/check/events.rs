@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::lasting::ConditionTimer;
-use super::{Checker, Sight};
+use super::{Checker, WorldView};
 use crate::HostId;
 use crate::host::sent::{JOIN_WAIT, Key, Sent};
 use fyrd_core::serf::{Answer, Event};
@@ -67,44 +67,44 @@ enum History {
 }
 
 /// Returns the time from which a host must receive all events, or `None` if it has not joined yet.
-fn joined(sight: &Sight<'_>, id: HostId) -> Option<Time> {
-    let host = sight.world.host(id);
+fn joined(view: &WorldView<'_>, id: HostId) -> Option<Time> {
+    let host = view.world.host(id);
     let stats = host.node()?.stats();
     if host.config.replay {
-        return Some(sight.standing(id).born);
+        return Some(view.host_state(id).born);
     }
     // Gossip may bring members before the first push/pull. One with the host itself does not move the member clock.
     let has_merged = stats.has_merged && stats.member_time > host.initial_marks.member;
-    (stats.members > 1 && has_merged).then_some(sight.now)
+    (stats.members > 1 && has_merged).then_some(view.now)
 }
 
 impl ExactlyOnce {
     /// Reads the events that hosts have sent since the last check.
-    fn read_commands(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+    fn read_commands(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
         let mut new = Vec::new();
-        for id in sight.world.hosts() {
-            let log = &sight.world.host(id).sent;
+        for id in view.world.hosts() {
+            let log = &view.world.host(id).sent;
             let receiver = self.hosts.entry(id).or_default();
             new.extend(&log.events[std::mem::replace(&mut receiver.read_sent, log.events.len())..]);
             for _ in std::mem::replace(&mut receiver.read_lost, log.lost)..log.lost {
-                sight.count_exemption("lost: the sender crashed before its join");
+                view.count_exemption("lost: the sender crashed before its join");
             }
-            if log.has_unsent() && sight.calm_since.is_some() {
+            if log.has_unsent() && view.calm_since.is_some() {
                 self.unsent.note((id, log.events.len() + log.lost));
             }
         }
 
-        for (id, _) in self.unsent.take_overdue(sight.now, JOIN_WAIT) {
+        for (id, _) in self.unsent.take_overdue(view.now, JOIN_WAIT) {
             report.push(format!(
                 "{} has accepted an event, and not sent it",
-                sight.name(id)
+                view.name(id)
             ));
         }
 
         new.sort_by_key(|event| event.at);
         for event in new {
             let (ltime, name, _) = &event.key;
-            let sender = sight.name(event.sender);
+            let sender = view.name(event.sender);
             if self.newest.range(ltime..).next().is_none() {
                 self.newest.insert(*ltime, event.at);
             }
@@ -121,16 +121,16 @@ impl ExactlyOnce {
                     "event '{name}' ({ltime}) of {sender} has merged with an earlier one"
                 ));
             } else {
-                sight.count_exemption("merged: equal to a concurrent event");
+                view.count_exemption("merged: equal to a concurrent event");
             }
         }
     }
 
-    fn read_host(&mut self, sight: &Sight<'_>, id: HostId, report: &mut Vec<String>) {
-        let host = sight.world.host(id);
-        let standing = sight.standing(id);
+    fn read_host(&mut self, view: &WorldView<'_>, id: HostId, report: &mut Vec<String>) {
+        let host = view.world.host(id);
+        let host_state = view.host_state(id);
         let receiver = self.hosts.entry(id).or_default();
-        if std::mem::replace(&mut receiver.life, standing.life) != standing.life {
+        if std::mem::replace(&mut receiver.life, host_state.life) != host_state.life {
             let is_stored = |index| host.config.records && !host.has_forgotten(index);
             receiver.delivered.retain(|_, index| is_stored(*index));
             receiver.read_before = receiver.events_read;
@@ -163,9 +163,9 @@ impl ExactlyOnce {
         if std::mem::replace(&mut receiver.joins, joins) != joins && !host.config.replay {
             receiver.joined = None;
         }
-        let is_changing = receiver.joined.is_none() || standing.departed || host.keys.is_outdated;
+        let is_changing = receiver.joined.is_none() || host_state.departed || host.keys.is_outdated;
         if is_changing && host.node().is_some() {
-            self.changed = sight.now;
+            self.changed = view.now;
         }
 
         if let Some(marks) = host.node().map(|node| node.marks()) {
@@ -180,13 +180,19 @@ impl ExactlyOnce {
                 receiver.history = History::SkippedTo(marks.event_floor);
             }
         }
-        receiver.joined = receiver.joined.or_else(|| joined(sight, id));
+        receiver.joined = receiver.joined.or_else(|| joined(view, id));
     }
 
     /// The documented reason why a host that has `joined` at this time may miss an event.
-    fn exemption(&self, sight: &Sight<'_>, number: usize, id: HostId, joined: Time) -> Option<&'static str> {
+    fn exemption(
+        &self,
+        view: &WorldView<'_>,
+        number: usize,
+        id: HostId,
+        joined: Time,
+    ) -> Option<&'static str> {
         let event = &self.events[number];
-        let world = sight.world;
+        let world = view.world;
         let ltime = event.key.0;
         let offers = |host: &Receiver| {
             let index = host.delivered.get(&number);
@@ -201,7 +207,7 @@ impl ExactlyOnce {
         let has_jumped = world.hosts().any(|id| !world.host(id).clock_ahead.is_zero());
         let lacks_first = joined < self.events[0].at && !self.hosts[&id].delivered.contains_key(&0);
 
-        if !sight.citizens().any(|id| offers(&self.hosts[&id])) {
+        if !view.active_hosts().any(|id| offers(&self.hosts[&id])) {
             Some("missed: no running host offers it")
         } else if event.is_sent_before_join {
             None
@@ -222,17 +228,17 @@ impl Checker for ExactlyOnce {
         "every event reaches every connected node exactly once"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        self.read_commands(sight, report);
-        for id in sight.world.hosts() {
-            self.read_host(sight, id, report);
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        self.read_commands(view, report);
+        for id in view.world.hosts() {
+            self.read_host(view, id, report);
         }
-        if sight.calm_since.is_none() {
+        if view.calm_since.is_none() {
             self.missing.clear();
             return;
         }
 
-        for id in sight.citizens() {
+        for id in view.active_hosts() {
             let host = &self.hosts[&id];
             let Some(joined) = host.joined else { continue };
             let mut delivered = host.delivered.keys().peekable();
@@ -247,21 +253,21 @@ impl Checker for ExactlyOnce {
                     continue;
                 }
                 if !is_delivered {
-                    if let Some(reason) = self.exemption(sight, number, id, joined) {
+                    if let Some(reason) = self.exemption(view, number, id, joined) {
                         if self.excused.insert((number, id, reason)) {
-                            sight.count_exemption(reason);
+                            view.count_exemption(reason);
                         }
                         continue;
                     }
                     self.missing.note((number, id));
                 }
-                sight.count(1);
+                view.count(1);
             }
         }
 
         // After a partition the lists of members heal first. Only then can the other side send its events.
-        let bound = sight.timeouts.recover + sight.timeouts.spread;
-        for (number, host) in self.missing.take_overdue(sight.now, bound) {
+        let bound = view.timeouts.recover + view.timeouts.spread;
+        for (number, host) in self.missing.take_overdue(view.now, bound) {
             let Sent {
                 key: (ltime, name, _),
                 at,
@@ -270,9 +276,9 @@ impl Checker for ExactlyOnce {
             } = &self.events[number];
             report.push(format!(
                 "{} has not heard of event '{name}' ({ltime}), {:?} after {} sent it",
-                sight.name(host),
-                sight.now.since(*at),
-                sight.name(*sender)
+                view.name(host),
+                view.now.since(*at),
+                view.name(*sender)
             ));
         }
     }

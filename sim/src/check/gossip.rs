@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Checker, Sight};
+use super::{Checker, WorldView};
 use crate::{HostId, Tapped};
 use fyrd_core::node::Reach;
 use fyrd_core::serf::{Answer, Event, MemberStatus};
@@ -25,10 +25,10 @@ pub struct Gossips {
 }
 
 /// Returns true if a host has been running since `at`, and is able to gossip.
-fn can_gossip(sight: &Sight<'_>, id: HostId, at: Time) -> bool {
-    let host = sight.world.host(id);
-    let standing = sight.standing(id);
-    if standing.since >= at {
+fn can_gossip(view: &WorldView<'_>, id: HostId, at: Time) -> bool {
+    let host = view.world.host(id);
+    let host_state = view.host_state(id);
+    if host_state.since >= at {
         return false;
     }
     let Some(node) = host.node() else {
@@ -44,15 +44,15 @@ fn can_gossip(sight: &Sight<'_>, id: HostId, at: Time) -> bool {
             node.reachability().reach,
             Reach::Direct { .. } | Reach::Relayed { .. }
         )
-        && (!sight.world.net.links.blocks_udp(id) || host.tunnels() > 0)
-        && sight.citizens().any(|citizen| citizen == id)
+        && (!view.world.net.links.blocks_udp(id) || host.tunnels() > 0)
+        && view.active_hosts().any(|host| host == id)
 }
 
 /// Returns true if a host has started this query since its last restart. Gossip can also bring it a query of an earlier
 /// run, which has ended, and which it must discard while it has no peer.
-fn is_from_current_run(sight: &Sight<'_>, sender: HostId, ltime: u64, id: u32) -> bool {
-    let born = sight.standing(sender).born;
-    let mut answers = sight.world.host(sender).answers.values();
+fn is_from_current_run(view: &WorldView<'_>, sender: HostId, ltime: u64, id: u32) -> bool {
+    let born = view.host_state(sender).born;
+    let mut answers = view.world.host(sender).answers.values();
     answers.any(|(at, answer)| *at >= born && *answer == Answer::QueryStarted { ltime, id })
 }
 
@@ -79,16 +79,16 @@ impl Checker for Gossips {
         "a member's broadcasts leave it by gossip"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        for sender in sight.world.hosts() {
-            let host = sight.world.host(sender);
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        for sender in view.world.hosts() {
+            let host = view.world.host(sender);
             let events_read = self.events_read.insert(sender, host.events.len()).unwrap_or(0);
             for (at, event) in host.events.iter().skip(events_read) {
                 if let Event::Query {
                     ltime, id, source, ..
                 } = &**event
                     && source == host.name()
-                    && is_from_current_run(sight, sender, *ltime, *id)
+                    && is_from_current_run(view, sender, *ltime, *id)
                 {
                     self.unsent.insert((sender, *ltime, *id), *at);
                 }
@@ -96,20 +96,20 @@ impl Checker for Gossips {
         }
 
         self.unsent
-            .retain(|&(sender, ..), at| can_gossip(sight, sender, *at));
+            .retain(|&(sender, ..), at| can_gossip(view, sender, *at));
         if self.unsent.is_empty() {
             return;
         }
 
-        for packet in sight.packets.iter().filter(|packet| packet.is_datagram) {
+        for packet in view.packets.iter().filter(|packet| packet.is_datagram) {
             for (ltime, id) in gossiped_queries(packet) {
-                sight.count(self.unsent.remove(&(packet.from, ltime, id)).iter().count());
+                view.count(self.unsent.remove(&(packet.from, ltime, id)).iter().count());
             }
         }
 
-        let bound: Duration = sight.world.config.profile.gossip_interval * MAX_GOSSIP_ROUNDS;
-        for ((sender, ltime, id), _) in self.unsent.extract_if(.., |_, at| sight.now.since(*at) > bound) {
-            let name = sight.name(sender);
+        let bound: Duration = view.world.config.profile.gossip_interval * MAX_GOSSIP_ROUNDS;
+        for ((sender, ltime, id), _) in self.unsent.extract_if(.., |_, at| view.now.since(*at) > bound) {
+            let name = view.name(sender);
             report.push(format!(
                 "{name} has not gossiped its query {id} ({ltime}) in {bound:?}"
             ));

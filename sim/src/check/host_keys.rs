@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::lasting::ConditionTimer;
-use super::{Checker, Sight};
+use super::{Checker, WorldView};
 use crate::HostId;
 use fyrd_core::serf::MemberStatus;
 
@@ -21,30 +21,30 @@ impl Checker for KnowHostKeys {
         "members learn each other's host keys"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        if sight.calm_since.is_none() {
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        if view.calm_since.is_none() {
             self.missing_keys.clear();
             return;
         }
-        if sight.views.is_none() {
+        if view.views.is_none() {
             return;
         }
 
-        let world = sight.world;
-        let hosts = || sight.citizens().filter(|&id| world.host(id).has_host_key());
+        let world = view.world;
+        let hosts = || view.active_hosts().filter(|&id| world.host(id).has_host_key());
         let sees = |host, other| world.all_see(&[host], other, MemberStatus::Alive);
         for host in hosts() {
             for other in hosts().filter(|&other| other != host && sees(host, other) && sees(other, host)) {
-                sight.count(1);
+                view.count(1);
                 if !world.knows_host_key(host, other) {
                     self.missing_keys.note((host, other));
                 }
             }
         }
 
-        for (host, other) in self.missing_keys.take_overdue(sight.now, TIMEOUT) {
-            let host = sight.name(host);
-            let other = sight.name(other);
+        for (host, other) in self.missing_keys.take_overdue(view.now, TIMEOUT) {
+            let host = view.name(host);
+            let other = view.name(other);
             report.push(format!("{host} lacks the host key of {other}"));
         }
     }

@@ -10,7 +10,7 @@
 //! - A *promise* is an invariant from docs/internals/guarantees.md, and a [`Finding`] is a violation of one.
 //! - A *check* is one call of [`Checker::look`].
 //! - A host's *life* is its start counter, which identifies one run of its process.
-//! - The network is *calm* while no fault keeps the cluster from converging ([`Sight::calm_since`]).
+//! - The network is *calm* while no fault keeps the cluster from converging ([`WorldView::calm_since`]).
 
 mod address;
 mod bounds;
@@ -29,17 +29,24 @@ mod theft;
 
 pub use address::{AdmitsFailure, KeepsAddress, Returns, StaysPut};
 pub use bounds::WithinBounds;
-pub use clocks::NeverBack;
+pub use clocks::MonotonicClocks;
 pub use events::ExactlyOnce;
 pub use gossip::Gossips;
 pub use host_keys::KnowHostKeys;
-pub use members::{DeadFail, LivingStay, NoFalseFailure, ViewsAgree};
+pub use members::{EventualAccuracy, FailuresDetected, NoFalseFailure, ViewsAgree};
 pub use order::InOrder;
 pub use queries::QueriesComplete;
 pub use rotation::{QuietRotation, Readable, SurvivesReboot};
 pub use secrecy::Sealed;
-pub use stored::{HandledOnce, KeepsWord, Recorded};
-pub use theft::{HandWins, TrueSuccess};
+pub use stored::{DurableClocks, HandledOnce, Recorded};
+pub use theft::{ManualRekeySucceeds, TrueSuccess};
+
+// The released names.
+#[doc(hidden)]
+pub use {
+    DurableClocks as KeepsWord, EventualAccuracy as LivingStay, FailuresDetected as DeadFail,
+    HostState as Standing, ManualRekeySucceeds as HandWins, MonotonicClocks as NeverBack, WorldView as Sight,
+};
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -65,7 +72,7 @@ const FINDINGS_MAX: usize = 8;
 
 /// The state of a host that can be seen from outside.
 #[derive(Clone, Copy, Debug)]
-pub struct Standing {
+pub struct HostState {
     /// The number of the host's starts.
     pub life: u32,
     /// The state of the host's process.
@@ -80,7 +87,7 @@ pub struct Standing {
 
 /// The world at one moment, as checkers see it.
 #[derive(Debug)]
-pub struct Sight<'a> {
+pub struct WorldView<'a> {
     /// The world.
     pub world: &'a World,
     /// The current simulated time.
@@ -88,7 +95,7 @@ pub struct Sight<'a> {
     /// The deadlines for this world's profile and size.
     pub timeouts: Timeouts,
     /// The state of each host, by its number.
-    pub standings: &'a [Standing],
+    pub standings: &'a [HostState],
     /// The time since which the network has been calm, with no host frozen or left with outdated keys, and a gateway
     /// for each host behind NAT. `None` if it is not calm.
     pub calm_since: Option<Time>,
@@ -103,7 +110,7 @@ pub struct Sight<'a> {
     exemptions: RefCell<Vec<&'static str>>,
 }
 
-impl Sight<'_> {
+impl WorldView<'_> {
     /// Counts cases that the checker has verified, excluding exemptions. The campaign asserts a minimum for each total.
     pub fn count(&self, obligations: usize) {
         self.obligations.update(|sum| sum + obligations as u64);
@@ -121,15 +128,14 @@ impl Sight<'_> {
     }
 
     /// The hosts that are up and have not left.
-    pub fn citizens(&self) -> impl Iterator<Item = HostId> {
-        let is_active =
-            |(_, standing): &(usize, &Standing)| standing.power == Power::Up && !standing.departed;
-        let standings = self.standings.iter().enumerate();
-        standings.filter(is_active).map(|(index, _)| HostId(index))
+    pub fn active_hosts(&self) -> impl Iterator<Item = HostId> {
+        let is_active = |(_, state): &(usize, &HostState)| state.power == Power::Up && !state.departed;
+        let states = self.standings.iter().enumerate();
+        states.filter(is_active).map(|(index, _)| HostId(index))
     }
 
     /// The state of a host.
-    pub fn standing(&self, id: HostId) -> Standing {
+    pub fn host_state(&self, id: HostId) -> HostState {
         self.standings[id.0]
     }
 
@@ -145,7 +151,7 @@ pub trait Checker: std::fmt::Debug {
     fn promise(&self) -> &'static str;
 
     /// Looks at the world, and reports each broken promise.
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>);
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>);
 
     /// Returns true while the checker waits for a temporary violation to end. A run may end only when no checker waits.
     fn is_waiting(&self) -> bool {
@@ -179,7 +185,7 @@ impl std::fmt::Display for Finding {
 #[derive(Debug)]
 pub struct Watch {
     checkers: Vec<Box<dyn Checker>>,
-    standings: Vec<Standing>,
+    host_states: Vec<HostState>,
     calm_since: Option<Time>,
     /// The source address of each host, and whether it is behind NAT.
     networks: Vec<(Option<IpAddr>, bool)>,
@@ -193,9 +199,9 @@ impl Watch {
     /// Checks all promises that any world must keep.
     pub fn all() -> Self {
         Watch::with(vec![
-            Box::new(LivingStay::default()),
+            Box::new(EventualAccuracy::default()),
             Box::new(NoFalseFailure::default()),
-            Box::new(DeadFail::default()),
+            Box::new(FailuresDetected::default()),
             Box::new(ViewsAgree::default()),
             Box::new(KeepsAddress::default()),
             Box::new(AdmitsFailure::default()),
@@ -205,10 +211,10 @@ impl Watch {
             Box::new(Gossips::default()),
             Box::new(QueriesComplete::default()),
             Box::new(InOrder::default()),
-            Box::new(NeverBack::default()),
+            Box::new(MonotonicClocks::default()),
             Box::new(WithinBounds::default()),
             Box::new(QuietRotation::default()),
-            Box::new(KeepsWord::default()),
+            Box::new(DurableClocks::default()),
             Box::new(HandledOnce::default()),
             Box::new(Recorded::default()),
             Box::new(KnowHostKeys::default()),
@@ -219,7 +225,7 @@ impl Watch {
     pub fn with(checkers: Vec<Box<dyn Checker>>) -> Self {
         Watch {
             checkers,
-            standings: Vec::new(),
+            host_states: Vec::new(),
             calm_since: None,
             networks: Vec::new(),
             check_count: 0,
@@ -279,17 +285,17 @@ impl Watch {
             .check_count
             .is_multiple_of(CHECKS_PER_LIST_COMPARISON)
             .then(|| {
-                let view = |id: HostId| match world.host(id).power() {
+                let list = |id: HostId| match world.host(id).power() {
                     Power::Up => world.host(id).node().map(|node| node.members()),
                     _ => None,
                 };
-                world.hosts().map(view).collect()
+                world.hosts().map(list).collect()
             });
-        let sight = Sight {
+        let view = WorldView {
             world,
             now: world.now(),
-            timeouts: Timeouts::of(&world.config.profile, self.standings.len()),
-            standings: &self.standings,
+            timeouts: Timeouts::of(&world.config.profile, self.host_states.len()),
+            standings: &self.host_states,
             calm_since: self.calm_since,
             views: views.as_deref(),
             packets: &packets,
@@ -300,14 +306,14 @@ impl Watch {
 
         for checker in &mut self.checkers {
             let mut report = Vec::new();
-            checker.look(&sight, &mut report);
+            checker.look(&view, &mut report);
             let promise = checker.promise();
-            *self.obligations.entry(promise).or_default() += sight.obligations.take();
-            for reason in sight.exemptions.take() {
+            *self.obligations.entry(promise).or_default() += view.obligations.take();
+            for reason in view.exemptions.take() {
                 *self.exemptions.entry(reason).or_default() += 1;
             }
             let findings = report.into_iter().map(|what| Finding {
-                at: sight.now,
+                at: view.now,
                 promise,
                 what,
             });
@@ -322,15 +328,15 @@ impl Watch {
             let host = world.host(id);
             let own = host.status_of(host.name());
             let is_leaving = matches!(own, Some(MemberStatus::Leaving | MemberStatus::Left));
-            let fresh = Standing {
+            let fresh = HostState {
                 life: host.transport.life,
                 power: host.power(),
                 born: now,
                 since: now,
                 departed: is_leaving,
             };
-            match self.standings.get_mut(id.0) {
-                None => self.standings.push(fresh),
+            match self.host_states.get_mut(id.0) {
+                None => self.host_states.push(fresh),
                 Some(known) => {
                     let stays_departed =
                         known.departed && (fresh.power == Power::Down || known.life == fresh.life);
@@ -351,9 +357,9 @@ impl Watch {
             self.calm_since = None;
         }
 
-        let is_frozen = |standing: &Standing| standing.power == Power::Frozen;
+        let is_frozen = |state: &HostState| state.power == Power::Frozen;
         let is_blocked = |id| world.host(id).is_blocked();
-        let is_stalled = self.standings.iter().any(is_frozen) || world.hosts().any(is_blocked);
+        let is_stalled = self.host_states.iter().any(is_frozen) || world.hosts().any(is_blocked);
         let is_outdated = |id| world.host(id).keys.is_outdated;
         let may_be_locked_out = world.hosts().any(is_outdated);
         if !world.net.links.is_calm() || is_stalled || may_be_locked_out || lacks_gateway(world) {

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::events::RETAINED_LTIMES;
-use super::{CHECK_INTERVAL, Checker, Sight};
+use super::{CHECK_INTERVAL, Checker, WorldView};
 use crate::HostId;
 use crate::host::sent::{Key, Start};
 use fyrd_core::node::Node;
@@ -73,10 +73,10 @@ struct Delivery {
 
 impl InOrder {
     /// Reads the new user events of all hosts, oldest first.
-    fn read_deliveries(&mut self, sight: &Sight<'_>) -> Vec<(HostId, String, Delivery)> {
+    fn read_deliveries(&mut self, view: &WorldView<'_>) -> Vec<(HostId, String, Delivery)> {
         let mut new = Vec::new();
-        for id in sight.world.hosts() {
-            let sent = &sight.world.host(id).sent.events;
+        for id in view.world.hosts() {
+            let sent = &view.world.host(id).sent.events;
             let events_read = std::mem::replace(&mut self.hosts.entry(id).or_default().read_sent, sent.len());
             for event in &sent[events_read..] {
                 let sender = id;
@@ -86,7 +86,7 @@ impl InOrder {
                     .or_default()
                     .push(Origin { sender, sent });
             }
-            let events = &sight.world.host(id).events;
+            let events = &view.world.host(id).events;
             let events_read =
                 std::mem::replace(&mut self.hosts.entry(id).or_default().events_read, events.len());
             let unread = events.iter().skip(events_read);
@@ -107,7 +107,7 @@ impl InOrder {
                 ltime: *ltime,
                 at,
                 origin,
-                held_for: self.hosts[&id].held_for(at, sight.world.host(id).clock_ahead),
+                held_for: self.hosts[&id].held_for(at, view.world.host(id).clock_ahead),
             };
             Some((id, name.clone(), delivery))
         };
@@ -117,14 +117,14 @@ impl InOrder {
     /// The documented reason why the host could not have delivered `late` before `overtaker`.
     fn exemption(
         &self,
-        sight: &Sight<'_>,
+        view: &WorldView<'_>,
         id: HostId,
         late: &Delivery,
         overtaker: &Delivery,
     ) -> Option<&'static str> {
-        let host = sight.world.host(id);
+        let host = view.world.host(id);
         let timeout = host.config.profile.gap_timeout(1);
-        let is_gap_hidden = self.is_gap_hidden(id, sight.standing(id).born, late.ltime);
+        let is_gap_hidden = self.is_gap_hidden(id, view.host_state(id).born, late.ltime);
         let has_waited = self.hosts[&id].deliveries.iter().any(|delivery| {
             let shows_gap = !is_gap_hidden || delivery.origin.sender == late.origin.sender;
             delivery.ltime > late.ltime && shows_gap && delivery.held_for >= timeout
@@ -138,7 +138,7 @@ impl InOrder {
         {
             Some("late: no longer among the last 512")
         } else if is_gap_hidden {
-            self.reason_for_broken_chain(sight, late, overtaker)
+            self.reason_for_broken_chain(view, late, overtaker)
         } else {
             None
         }
@@ -156,11 +156,11 @@ impl InOrder {
     /// `late`.
     fn reason_for_broken_chain(
         &self,
-        sight: &Sight<'_>,
+        view: &WorldView<'_>,
         late: &Delivery,
         overtaker: &Delivery,
     ) -> Option<&'static str> {
-        let world = sight.world;
+        let world = view.world;
         let sender = world.host(late.origin.sender);
         let chain = || {
             let keys = sender.sent.events.iter().map(|event| &event.key);
@@ -171,7 +171,7 @@ impl InOrder {
         let mut starts = world.hosts().flat_map(|id| &world.host(id).sent.starts);
         let room = sender.config.profile.udp_buffer_size - PACKET_OVERHEAD;
 
-        if let Some(reason) = self.reason_from_sender_restart(sight, late, overtaker) {
+        if let Some(reason) = self.reason_from_sender_restart(view, late, overtaker) {
             Some(reason)
         } else if chain().any(|(_, name, payload)| name.len() + payload.len() > room) {
             Some("late: too large to name its predecessor")
@@ -194,12 +194,12 @@ impl InOrder {
     /// The reason why a restart of the sender has broken the chain from `overtaker` back to `late`.
     fn reason_from_sender_restart(
         &self,
-        sight: &Sight<'_>,
+        view: &WorldView<'_>,
         late: &Delivery,
         overtaker: &Delivery,
     ) -> Option<&'static str> {
         let sender = late.origin.sender;
-        let log = &sight.world.host(sender).sent;
+        let log = &view.world.host(sender).sent;
         let between = late.origin.sent..=overtaker.origin.sent;
         if between.is_empty() {
             return Some("late: the sender lost its clock and reused Lamport times");
@@ -274,9 +274,9 @@ impl Checker for InOrder {
         "one sender's events are delivered in order"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        for (id, name, delivery) in self.read_deliveries(sight) {
-            let host = sight.world.host(id);
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        for (id, name, delivery) in self.read_deliveries(view) {
+            let host = view.world.host(id);
             let profile = &host.config.profile;
             let receiver = &self.hosts[&id];
             let sender = delivery.origin.sender;
@@ -287,21 +287,21 @@ impl Checker for InOrder {
                 .find(is_later);
 
             // Deliveries since the last check may belong to either life.
-            let is_same_life = receiver.life == sight.standing(id).life;
+            let is_same_life = receiver.life == view.host_state(id).life;
             let is_checked = is_same_life && sender != id && !profile.behaves_as_serf();
             let node = if is_checked { host.node() } else { None };
-            sight.count(usize::from(node.is_some()));
+            view.count(usize::from(node.is_some()));
             if let (Some(overtaker), Some(node)) = (overtaker, node) {
                 if node.late_events() > receiver.late_count
-                    && let Some(reason) = self.exemption(sight, id, &delivery, overtaker)
+                    && let Some(reason) = self.exemption(view, id, &delivery, overtaker)
                 {
-                    sight.count_exemption(reason);
+                    view.count_exemption(reason);
                 } else {
                     report.push(format!(
                         "{} got event '{name}' ({}) of {} after ({})",
                         host.name(),
                         delivery.ltime,
-                        sight.name(sender),
+                        view.name(sender),
                         overtaker.ltime
                     ));
                 }
@@ -310,8 +310,8 @@ impl Checker for InOrder {
         }
 
         for (&id, receiver) in &mut self.hosts {
-            let host = sight.world.host(id);
-            let life = sight.standing(id).life;
+            let host = view.world.host(id);
+            let life = view.host_state(id).life;
             if std::mem::replace(&mut receiver.life, life) != life {
                 receiver.delivered_before = receiver.deliveries.len();
                 receiver.holds_since = None;
@@ -319,7 +319,7 @@ impl Checker for InOrder {
             if host.node().is_some_and(holds_events) {
                 receiver
                     .holds_since
-                    .get_or_insert(sight.now + receiver.clock_ahead);
+                    .get_or_insert(view.now + receiver.clock_ahead);
             } else {
                 receiver.holds_since = None;
             }

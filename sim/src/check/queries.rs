@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{Checker, Sight};
+use super::{Checker, WorldView};
 use crate::link::Link;
 use crate::{HostId, Power};
 use fyrd_core::serf::{Event, MemberEventKind, MemberStatus, QueryKey, QueryUpdateKind};
@@ -55,27 +55,27 @@ struct RunningQuery {
 
 impl QueriesComplete {
     /// Reads the new events of a host. Returns false if it has restarted or moved, or if its clock has jumped.
-    fn read_events(&mut self, sight: &Sight<'_>, id: HostId, report: &mut Vec<String>) -> bool {
-        let host = sight.world.host(id);
+    fn read_events(&mut self, view: &WorldView<'_>, id: HostId, report: &mut Vec<String>) -> bool {
+        let host = view.world.host(id);
         let seen = self.hosts.entry(id).or_default();
-        let standing = sight.standing(id);
-        let is_steady = (seen.life, seen.clock_ahead) == (standing.life, host.clock_ahead);
-        if seen.life != standing.life {
+        let host_state = view.host_state(id);
+        let is_steady = (seen.life, seen.clock_ahead) == (host_state.life, host.clock_ahead);
+        if seen.life != host_state.life {
             seen.handled.clear();
         }
-        seen.life = standing.life;
+        seen.life = host_state.life;
         seen.clock_ahead = host.clock_ahead;
 
-        let source = sight.world.net.links.source(id, host.addr());
+        let source = view.world.net.links.source(id, host.addr());
         let before = seen.source.replace(source);
         if before != Some(source) {
-            self.roamed = Some(sight.now);
-            seen.moved = before.map(|_| sight.now);
+            self.roamed = Some(view.now);
+            seen.moved = before.map(|_| view.now);
         }
         let is_steady = is_steady
             && seen
                 .moved
-                .is_none_or(|at| sight.now.since(at) > GATEWAY_SETTLE_TIME);
+                .is_none_or(|at| view.now.since(at) > GATEWAY_SETTLE_TIME);
 
         let events_read = std::mem::replace(&mut seen.events, host.events.len());
         for (at, event) in host.events.iter().skip(events_read) {
@@ -85,7 +85,7 @@ impl QueriesComplete {
                 members,
             } = &**event
             {
-                let is_new = |id: &HostId| members.iter().any(|member| *member.name == *sight.name(*id));
+                let is_new = |id: &HostId| members.iter().any(|member| *member.name == *view.name(*id));
                 let own = self.running.values_mut().filter(|query| query.asker == id);
                 for query in own {
                     query.must_respond.retain(|id| !is_new(id));
@@ -105,7 +105,7 @@ impl QueriesComplete {
             } else if source == host.name() {
                 let running = RunningQuery {
                     asker: id,
-                    must_respond: required_responders(sight, id, *at),
+                    must_respond: required_responders(view, id, *at),
                     acks: BTreeSet::new(),
                     answers: BTreeSet::new(),
                     is_done: false,
@@ -116,8 +116,8 @@ impl QueriesComplete {
         is_steady
     }
 
-    fn read_updates(&mut self, sight: &Sight<'_>, id: HostId, report: &mut Vec<String>) {
-        let host = sight.world.host(id);
+    fn read_updates(&mut self, view: &WorldView<'_>, id: HostId, report: &mut Vec<String>) {
+        let host = view.world.host(id);
         let seen = self.hosts.entry(id).or_default();
         let events_read = std::mem::replace(&mut seen.updates, host.updates.len());
         for (_, update) in host.updates.iter().skip(events_read) {
@@ -139,43 +139,43 @@ impl QueriesComplete {
     }
 
     /// Returns true if the gateways have had the time to serve all hosts behind NAT.
-    fn guests_are_served(&self, sight: &Sight<'_>) -> bool {
-        let mut gateways = sight
+    fn guests_are_served(&self, view: &WorldView<'_>) -> bool {
+        let mut gateways = view
             .world
             .hosts()
-            .filter(|&id| sight.world.host(id).gateway.is_some());
-        let is_settled = |at: Time| sight.now.since(at) > GATEWAY_SETTLE_TIME;
-        sight.calm_for() > GATEWAY_SETTLE_TIME
-            && sight.world.net.links.is_healthy()
+            .filter(|&id| view.world.host(id).gateway.is_some());
+        let is_settled = |at: Time| view.now.since(at) > GATEWAY_SETTLE_TIME;
+        view.calm_for() > GATEWAY_SETTLE_TIME
+            && view.world.net.links.is_healthy()
             && self.roamed.is_none_or(is_settled)
             && gateways.all(|id| {
-                let standing = sight.standing(id);
-                is_settled(standing.since) && (!standing.departed || standing.power == Power::Down)
+                let host_state = view.host_state(id);
+                is_settled(host_state.since) && (!host_state.departed || host_state.power == Power::Down)
             })
     }
 }
 
 /// The members that owe a response to a query that begins at `start`. A member that has only just started refuses
 /// retries, because its last run may have handled the query.
-fn required_responders(sight: &Sight<'_>, asker: HostId, start: Time) -> BTreeSet<HostId> {
-    let is_fyrd = |id: HostId| !sight.world.host(id).config.profile.behaves_as_serf();
-    let is_old = |at: Time| start.since(at) > sight.world.config.profile.probe_timeout;
-    let members = sight.citizens().filter(|&id| is_fyrd(asker) && is_fyrd(id));
-    members.filter(|&id| is_old(sight.standing(id).since)).collect()
+fn required_responders(view: &WorldView<'_>, asker: HostId, start: Time) -> BTreeSet<HostId> {
+    let is_fyrd = |id: HostId| !view.world.host(id).config.profile.behaves_as_serf();
+    let is_old = |at: Time| start.since(at) > view.world.config.profile.probe_timeout;
+    let members = view.active_hosts().filter(|&id| is_fyrd(asker) && is_fyrd(id));
+    members.filter(|&id| is_old(view.host_state(id).since)).collect()
 }
 
 /// Returns true if both hosts run, list each other at their present addresses, and exchange datagrams that they can decrypt.
-fn are_linked(sight: &Sight<'_>, hosts: [HostId; 2], guests_are_served: bool) -> bool {
-    let links = &sight.world.net.links;
+fn are_linked(view: &WorldView<'_>, hosts: [HostId; 2], guests_are_served: bool) -> bool {
+    let links = &view.world.net.links;
     let reaches = |from: HostId, to: HostId| {
-        let host = sight.world.host(from);
+        let host = view.world.host(from);
         let link = links.between(from, to);
-        let keys = host.keyring().zip(sight.world.host(to).keyring());
+        let keys = host.keyring().zip(view.world.host(to).keyring());
         host.power() == Power::Up
             && keys.is_none_or(|(own, other)| other.contains(own.primary()))
             && !host.is_blocked()
-            && host.status_of(sight.name(to)) == Some(MemberStatus::Alive)
-            && (is_direct(sight, from) || guests_are_served && is_guest(sight, from))
+            && host.status_of(view.name(to)) == Some(MemberStatus::Alive)
+            && (is_direct(view, from) || guests_are_served && is_guest(view, from))
             && !links.is_cut(from, to)
             && !links.lacks_hairpin(from, to)
             && link.loss + link.corrupt <= LOSS_MAX
@@ -184,32 +184,31 @@ fn are_linked(sight: &Sight<'_>, hosts: [HostId; 2], guests_are_served: bool) ->
 }
 
 /// Returns true if a host announces a working address of its own.
-fn is_direct(sight: &Sight<'_>, id: HostId) -> bool {
-    let net = &sight.world.net;
-    let node = sight.world.node(id);
+fn is_direct(view: &WorldView<'_>, id: HostId) -> bool {
+    let net = &view.world.net;
+    let node = view.world.node(id);
     !net.links.is_behind_nat(id)
         && net.is_routable(id, node.address().ip())
         && node.reachability().obstacle().is_none()
 }
 
 /// Returns true if a host uses a gateway, or needs one.
-fn is_guest(sight: &Sight<'_>, id: HostId) -> bool {
-    sight.world.node(id).via().is_some() || sight.world.net.links.is_behind_nat(id)
+fn is_guest(view: &WorldView<'_>, id: HostId) -> bool {
+    view.world.node(id).via().is_some() || view.world.net.links.is_behind_nat(id)
 }
 
-fn has_path(sight: &Sight<'_>, asker: HostId, member: HostId, guests_are_served: bool) -> bool {
-    let are_linked = |one, other| are_linked(sight, [one, other], guests_are_served);
-    let lists =
-        |host, other| sight.world.host(host).status_of(sight.name(other)) == Some(MemberStatus::Alive);
+fn has_path(view: &WorldView<'_>, asker: HostId, member: HostId, guests_are_served: bool) -> bool {
+    let are_linked = |one, other| are_linked(view, [one, other], guests_are_served);
+    let lists = |host, other| view.world.host(host).status_of(view.name(other)) == Some(MemberStatus::Alive);
     // The asker tries all members in turn, so a rare relay gets a single try, which loss may spoil.
-    let link = sight.world.net.links.between(asker, member);
+    let link = view.world.net.links.between(asker, member);
     let needed = if link.loss + link.corrupt > Link::wan().loss {
-        sight.citizens().count().div_ceil(3)
+        view.active_hosts().count().div_ceil(3)
     } else {
         1
     };
-    let relays = sight
-        .citizens()
+    let relays = view
+        .active_hosts()
         .filter(|&third| are_linked(asker, third) && are_linked(third, member));
     are_linked(asker, member)
         || lists(asker, member) && lists(member, asker) && relays.take(needed).count() == needed
@@ -220,34 +219,34 @@ impl Checker for QueriesComplete {
         "a query runs once on every live member, and the asker gets each response"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
         let mut steady = BTreeSet::new();
-        for id in sight.world.hosts() {
-            if self.read_events(sight, id, report) && sight.standing(id).power != Power::Down {
+        for id in view.world.hosts() {
+            if self.read_events(view, id, report) && view.host_state(id).power != Power::Down {
                 steady.insert(id);
             }
-            self.read_updates(sight, id, report);
+            self.read_updates(view, id, report);
         }
 
-        let guests_are_served = self.guests_are_served(sight);
+        let guests_are_served = self.guests_are_served(view);
         self.running.retain(|_, query| steady.contains(&query.asker));
         for RunningQuery {
             asker, must_respond, ..
         } in self.running.values_mut()
         {
-            must_respond.retain(|&id| steady.contains(&id) && has_path(sight, *asker, id, guests_are_served));
+            must_respond.retain(|&id| steady.contains(&id) && has_path(view, *asker, id, guests_are_served));
         }
 
         for (key, query) in self.running.extract_if(.., |_, query| query.is_done) {
-            let asker = sight.name(query.asker);
-            sight.count(query.must_respond.len());
+            let asker = view.name(query.asker);
+            view.count(query.must_respond.len());
             for id in query.must_respond {
-                let name = sight.name(id);
+                let name = view.name(id);
                 let missing = if !self.hosts[&id].handled.contains(&key) {
                     "has not run"
                 } else if query.acks.contains(asker) && !query.acks.contains(name) {
                     "has no acknowledgement in"
-                } else if sight.world.host(id).responder.is_some() && !query.answers.contains(name) {
+                } else if view.world.host(id).responder.is_some() && !query.answers.contains(name) {
                     "has no answer in"
                 } else {
                     continue;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fyrd_keys::{Fingerprint, Keyring};
 
-use super::{Checker, Sight};
+use super::{Checker, WorldView};
 use crate::{HostId, Power};
 use fyrd_core::rotation::REJOIN_WAIT;
 use fyrd_core::time::Time;
@@ -31,25 +31,25 @@ impl Checker for Readable {
         "the remaining members can always read each other"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
         let remains = |id: &HostId| match &self.remaining {
             Some(remaining) => remaining.contains(id),
-            None => sight.standing(*id).power != Power::Down && !sight.standing(*id).departed,
+            None => view.host_state(*id).power != Power::Down && !view.host_state(*id).departed,
         };
         // Key commands warn about a host that cannot store its keyring.
-        let hosts = sight.world.hosts().filter(remains);
-        let hosts = hosts.filter(|&id| !sight.world.host(id).keys.is_outdated);
+        let hosts = view.world.hosts().filter(remains);
+        let hosts = hosts.filter(|&id| !view.world.host(id).keys.is_outdated);
         let rings: Vec<(HostId, &Keyring)> = hosts
-            .filter_map(|id| Some((id, sight.world.host(id).keyring()?)))
+            .filter_map(|id| Some((id, view.world.host(id).keyring()?)))
             .collect();
 
-        sight.count(rings.iter().filter(|(_, ring)| ring.len() > 1).count());
+        view.count(rings.iter().filter(|(_, ring)| ring.len() > 1).count());
         for (writer, ring) in &rings {
             if let Some((reader, _)) = rings.iter().find(|(_, other)| !other.contains(ring.primary())) {
                 report.push(format!(
                     "{} cannot read {}",
-                    sight.name(*reader),
-                    sight.name(*writer)
+                    view.name(*reader),
+                    view.name(*writer)
                 ));
             }
         }
@@ -70,32 +70,28 @@ impl Checker for SurvivesReboot {
         "a short reboot locks no host out"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        for id in sight.world.hosts() {
-            if sight.standing(id).departed {
-                self.left_at.entry(id).or_insert(sight.now);
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        for id in view.world.hosts() {
+            if view.host_state(id).departed {
+                self.left_at.entry(id).or_insert(view.now);
                 self.rebooted.remove(&id);
             } else if let Some(left_at) = self.left_at.remove(&id)
-                && sight.now.since(left_at) < REJOIN_WAIT
+                && view.now.since(left_at) < REJOIN_WAIT
             {
                 self.rebooted.insert(id);
-                sight.count(1);
+                view.count(1);
             }
         }
 
-        let keyring = |id| sight.world.host(id).keyring();
+        let keyring = |id| view.world.host(id).keyring();
         for &id in &self.rebooted {
             let Some(own) = keyring(id) else {
                 continue;
             };
             let is_unreadable =
                 |other: &HostId| keyring(*other).is_some_and(|ring| !own.contains(ring.primary()));
-            if let Some(other) = sight.citizens().find(is_unreadable) {
-                report.push(format!(
-                    "{} lacks the key of {}",
-                    sight.name(id),
-                    sight.name(other)
-                ));
+            if let Some(other) = view.active_hosts().find(is_unreadable) {
+                report.push(format!("{} lacks the key of {}", view.name(id), view.name(other)));
             }
         }
     }
@@ -117,8 +113,8 @@ impl Checker for QuietRotation {
         "nobody is suspected because of a key rotation"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        let hosts = || sight.world.hosts().map(|id| sight.world.host(id));
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        let hosts = || view.world.hosts().map(|id| view.world.host(id));
         let fingerprints = |ring: &Keyring| ring.keys().map(|key| key.fingerprint()).collect();
         let rings: Vec<Vec<Fingerprint>> = hosts()
             .map(|host| host.keyring().map(fingerprints).unwrap_or_default())
@@ -127,35 +123,35 @@ impl Checker for QuietRotation {
 
         let was_known = self.rings.len() == rings.len();
         if was_known && self.rings != rings {
-            self.changed = Some(sight.now);
+            self.changed = Some(view.now);
         }
-        let is_clean = sight.world.net.links.is_clean() && sight.calm_since.is_some();
+        let is_clean = view.world.net.links.is_clean() && view.calm_since.is_some();
         self.clean_since = is_clean.then(|| {
             self.clean_since
-                .unwrap_or(sight.now)
-                .max(sight.calm_since.unwrap_or_default())
+                .unwrap_or(view.now)
+                .max(view.calm_since.unwrap_or_default())
         });
 
-        let long_ago = |since: Time| sight.now.since(since) > sight.timeouts.detect;
+        let long_ago = |since: Time| view.now.since(since) > view.timeouts.detect;
         let settled = self.clean_since.is_some_and(long_ago)
-            && sight.standings.iter().all(|standing| long_ago(standing.since));
+            && view.standings.iter().all(|state| long_ago(state.since));
         let rotating = self
             .changed
-            .is_some_and(|at| sight.now.since(at) <= sight.timeouts.detect);
+            .is_some_and(|at| view.now.since(at) <= view.timeouts.detect);
         if settled && rotating {
-            sight.count(self.unreadable.len());
+            view.count(self.unreadable.len());
             for (index, before) in self.unreadable.iter().enumerate() {
                 let id = HostId(index);
                 let lost = unreadable[index] - before;
                 if lost > 0 {
                     report.push(format!(
                         "{} could not read {lost} packets during a rotation",
-                        sight.name(id)
+                        view.name(id)
                     ));
                 }
-                let suspicions = sight.suspicions.get(index).copied().unwrap_or(0);
+                let suspicions = view.suspicions.get(index).copied().unwrap_or(0);
                 if suspicions > 0 {
-                    report.push(format!("{} suspected somebody during a rotation", sight.name(id)));
+                    report.push(format!("{} suspected somebody during a rotation", view.name(id)));
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use fyrd_keys::Keyring;
 
-use super::{Checker, Sight};
+use super::{Checker, WorldView};
 use crate::transport::open_stream;
 use fyrd_core::envelope::Envelope;
 
@@ -29,15 +29,15 @@ impl Checker for Sealed {
         "encrypted means encrypted"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        sight.count(sight.packets.len());
-        for packet in sight.packets {
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        view.count(view.packets.len());
+        for packet in view.packets {
             let kind = if packet.is_datagram {
                 "datagram"
             } else {
                 "stream message"
             };
-            let source = sight.world.host(packet.from).addr();
+            let source = view.world.host(packet.from).addr();
             let opened = if packet.is_datagram {
                 self.envelope
                     .open_datagram(source, &mut packet.bytes.clone())
@@ -50,7 +50,7 @@ impl Checker for Sealed {
                     .any(|label| open_stream(&self.envelope, source, label, packet.bytes.clone()).is_ok())
             };
 
-            let from = sight.name(packet.from);
+            let from = view.name(packet.from);
             if !opened {
                 report.push(format!("{from} sent a {kind} that no key opens"));
             }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{Checker, Sight};
+use super::{Checker, WorldView};
 use crate::Power;
 use crate::disk::Disk;
 use crate::{HostId, Tapped};
@@ -21,7 +21,7 @@ use fyrd_core::wire::{
 /// The checker reads packets, so packet capture must be on. A node whose disk is too slow or fails goes on
 /// without the disk. Such a node may break the promise until the disk has caught up.
 #[derive(Debug, Default)]
-pub struct KeepsWord {
+pub struct DurableClocks {
     /// For each host: its start counter, and the lowest clock values with which it may restart.
     sent_clocks: BTreeMap<HostId, (u32, Marks)>,
     /// All events that were ever seen in a packet. The first node to send an event is the node that made it.
@@ -30,10 +30,10 @@ pub struct KeepsWord {
     relayed: BTreeSet<Vec<u8>>,
 }
 
-impl KeepsWord {
+impl DurableClocks {
     /// After a restart, compares the host's initial clocks with the values that it sent before.
-    fn check_restart(&mut self, sight: &Sight<'_>, id: HostId, life: u32, report: &mut Vec<String>) {
-        let host = sight.world.host(id);
+    fn check_restart(&mut self, view: &WorldView<'_>, id: HostId, life: u32, report: &mut Vec<String>) {
+        let host = view.world.host(id);
         let (known, sent_clocks) = self.sent_clocks.entry(id).or_default();
         if *known == life {
             return;
@@ -44,7 +44,7 @@ impl KeepsWord {
             return;
         }
 
-        sight.count(usize::from(*sent_clocks != Marks::default()));
+        view.count(usize::from(*sent_clocks != Marks::default()));
         for (what, before, born) in [
             (
                 "incarnation",
@@ -149,18 +149,18 @@ impl KeepsWord {
     }
 }
 
-impl Checker for KeepsWord {
+impl Checker for DurableClocks {
     fn promise(&self) -> &'static str {
         "clocks never run back behind anything that was sent"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        for packet in sight.packets {
-            self.check_restart(sight, packet.from, packet.life, report);
-            self.read_packet(sight.name(packet.from), packet);
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        for packet in view.packets {
+            self.check_restart(view, packet.from, packet.life, report);
+            self.read_packet(view.name(packet.from), packet);
         }
-        for id in sight.world.hosts() {
-            self.check_restart(sight, id, sight.standing(id).life, report);
+        for id in view.world.hosts() {
+            self.check_restart(view, id, view.host_state(id).life, report);
         }
     }
 }
@@ -185,9 +185,9 @@ impl Checker for HandledOnce {
         "what was stored as handled is not handled again"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        for id in sight.world.hosts() {
-            let host = sight.world.host(id);
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        for id in view.world.hosts() {
+            let host = view.world.host(id);
             let events_read = self.events_read.insert(id, host.events.len()).unwrap_or(0);
             if !host.config.records {
                 continue;
@@ -200,7 +200,7 @@ impl Checker for HandledOnce {
                     Event::Query { ltime, id, .. } => MessageId::Query(*ltime, *id),
                     Event::Member { .. } | Event::Isolation { .. } => continue,
                 };
-                sight.count(1);
+                view.count(1);
                 let before = self.handled.insert((id, what.clone()), index);
                 if before.is_some_and(|before| !host.has_forgotten(before)) {
                     let name = host.name();
@@ -245,18 +245,18 @@ impl Checker for Recorded {
         "what a node knows reaches a disk that works"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        for id in sight.world.hosts() {
-            let host = sight.world.host(id);
-            let life = sight.standing(id).life;
-            let works = matches!(sight.world.disk(id), Disk::Swift | Disk::Slow(_));
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        for id in view.world.hosts() {
+            let host = view.world.host(id);
+            let life = view.host_state(id).life;
+            let works = matches!(view.world.disk(id), Disk::Swift | Disk::Slow(_));
             let is_storing = host.config.records && works && host.power() == Power::Up;
             let node = if is_storing { host.node() } else { None };
             let Some(node) = node else {
                 self.awaited.retain(|(of, _), _| *of != id);
                 continue;
             };
-            sight.count(1);
+            view.count(1);
             for (with_members, limit) in [(false, STORE_DEADLINE), (true, MEMBER_STORE_DEADLINE)] {
                 let mut marks = node.marks();
                 if !with_members {
@@ -264,14 +264,14 @@ impl Checker for Recorded {
                 }
                 let seen = PendingClocks {
                     life,
-                    seen_at: sight.now,
+                    seen_at: view.now,
                     marks,
                 };
                 let awaited = self.awaited.entry((id, with_members)).or_insert(seen);
                 awaited.marks.event_floor = awaited.marks.event_floor.min(marks.event_floor);
                 if awaited.life != life || host.store.flushed().cover(&awaited.marks) {
                     *awaited = seen;
-                } else if sight.now.since(awaited.seen_at) > limit {
+                } else if view.now.since(awaited.seen_at) > limit {
                     report.push(format!(
                         "{} has not stored {:?} after {limit:?}",
                         host.name(),

@@ -2,9 +2,9 @@
 
 use fyrd_keys::{Key, Keyring};
 
-use super::{Checker, Sight};
+use super::{Checker, WorldView};
 use crate::HostId;
-use crate::host::keys::Led;
+use crate::host::keys::RotationRun;
 use crate::transport::open_stream;
 use fyrd_core::rotation::{Change, Plan};
 
@@ -31,33 +31,33 @@ impl Checker for TrueSuccess {
         "a thief never makes a rotation falsely succeed"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        let world = sight.world;
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
+        let world = view.world;
         let honest = world.hosts().filter(|id| Some(*id) != self.thief);
-        let rotations = honest.flat_map(|id| world.host(id).keys.led.iter().map(move |led| (id, led)));
-        let exclusive = rotations.filter(|(_, led)| matches!(led.plan, Plan::Exclusive { .. }));
-        let rotations: Vec<(HostId, &Led)> = exclusive.collect();
+        let rotations = honest.flat_map(|id| world.host(id).keys.led.iter().map(move |run| (id, run)));
+        let exclusive = rotations.filter(|(_, run)| matches!(run.plan, Plan::Exclusive { .. }));
+        let rotations: Vec<(HostId, &RotationRun)> = exclusive.collect();
         // Another operator's rotation may follow at once.
-        let is_honest = |key: &Key| rotations.iter().any(|(_, led)| led.key == *key);
+        let is_honest = |key: &Key| rotations.iter().any(|(_, run)| run.key == *key);
 
-        for (leader, led) in &rotations {
-            let Plan::Exclusive { hosts, .. } = &led.plan else {
+        for (leader, run) in &rotations {
+            let Plan::Exclusive { hosts, .. } = &run.plan else {
                 continue;
             };
-            let is_chosen = |id: &HostId| id == leader || hosts.contains(sight.name(*id));
+            let is_chosen = |id: &HostId| id == leader || hosts.contains(view.name(*id));
             let (chosen, excluded): (Vec<HostId>, Vec<HostId>) = world.hosts().partition(is_chosen);
-            self.leak_detector.check(sight, &excluded, &led.key, report);
-            if !led.is_done() {
+            self.leak_detector.check(view, &excluded, &run.key, report);
+            if !run.is_done() {
                 continue;
             }
             for id in chosen {
-                sight.count(1);
+                view.count(1);
                 let mut keys = world.host(id).keyring().into_iter().flat_map(Keyring::keys);
                 if let Some(key) = keys.find(|key| !is_honest(key)) {
                     report.push(format!(
                         "{} has {key:?} after the rotation to {:?}",
-                        sight.name(id),
-                        led.key
+                        view.name(id),
+                        run.key
                     ));
                 }
             }
@@ -68,31 +68,31 @@ impl Checker for TrueSuccess {
 /// Promises that the three rounds of `fyrd keys -here` succeed whatever a thief does: no round fails, the key stays,
 /// no other key is left or comes back, and the thief does not learn the key.
 #[derive(Debug)]
-pub struct HandWins {
+pub struct ManualRekeySucceeds {
     thief: HostId,
     leak_detector: KeyLeakDetector,
 }
 
-impl HandWins {
+impl ManualRekeySucceeds {
     /// Checks the manual key changes on all hosts.
-    pub fn new(thief: HostId) -> HandWins {
-        HandWins {
+    pub fn new(thief: HostId) -> ManualRekeySucceeds {
+        ManualRekeySucceeds {
             thief,
             leak_detector: KeyLeakDetector::default(),
         }
     }
 }
 
-impl Checker for HandWins {
+impl Checker for ManualRekeySucceeds {
     fn promise(&self) -> &'static str {
         "a key change by hand always succeeds"
     }
 
-    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+    fn look(&mut self, view: &WorldView<'_>, report: &mut Vec<String>) {
         let mut secret = None;
-        for id in sight.world.hosts() {
-            let host = sight.world.host(id);
-            let name = sight.name(id);
+        for id in view.world.hosts() {
+            let host = view.world.host(id);
+            let name = view.name(id);
             let mut installed = None;
             let mut is_complete = false;
             for (change, result) in &host.keys.by_hand {
@@ -104,7 +104,7 @@ impl Checker for HandWins {
                 }
             }
             if let Some((key, ring)) = installed.zip(host.keyring()) {
-                sight.count(1);
+                view.count(1);
                 secret = Some(key);
                 if !ring.contains(key) || is_complete && ring.len() > 1 {
                     report.push(format!("{name} has {ring:?} instead of {key:?}"));
@@ -113,7 +113,7 @@ impl Checker for HandWins {
         }
 
         if let Some(key) = secret {
-            self.leak_detector.check(sight, &[self.thief], key, report);
+            self.leak_detector.check(view, &[self.thief], key, report);
         }
     }
 }
@@ -126,11 +126,11 @@ struct KeyLeakDetector {
 }
 
 impl KeyLeakDetector {
-    fn check(&mut self, sight: &Sight<'_>, excluded: &[HostId], secret: &Key, report: &mut Vec<String>) {
+    fn check(&mut self, view: &WorldView<'_>, excluded: &[HostId], secret: &Key, report: &mut Vec<String>) {
         for &id in excluded {
-            for key in sight.world.host(id).keyring().into_iter().flat_map(Keyring::keys) {
+            for key in view.world.host(id).keyring().into_iter().flat_map(Keyring::keys) {
                 if key == secret {
-                    report.push(format!("{} has learned {secret:?}", sight.name(id)));
+                    report.push(format!("{} has learned {secret:?}", view.name(id)));
                 }
                 if !self.known.iter().any(|(host, known)| *host == id && known == key) {
                     self.known.push((id, key.clone()));
@@ -139,7 +139,7 @@ impl KeyLeakDetector {
         }
 
         let forms = [secret.to_wire().to_vec(), secret.to_text().as_bytes().to_vec()];
-        for packet in sight.packets {
+        for packet in view.packets {
             let shows = |form: &Vec<u8>| {
                 packet
                     .plain
@@ -149,8 +149,8 @@ impl KeyLeakDetector {
             if !forms.iter().any(shows) {
                 continue;
             }
-            let sender = sight.world.host(packet.from);
-            let mut envelope = sender.envelope(&sight.world.net);
+            let sender = view.world.host(packet.from);
+            let mut envelope = sender.envelope(&view.world.net);
             for (id, key) in self.known.iter().filter(|(id, _)| excluded.contains(id)) {
                 *envelope.keyring_mut() = Some(Keyring::new(key.clone()));
                 let opens =
@@ -165,7 +165,7 @@ impl KeyLeakDetector {
                 if is_readable {
                     report.push(format!(
                         "{} can read {secret:?} in a packet of {}",
-                        sight.name(*id),
+                        view.name(*id),
                         sender.name()
                     ));
                 }

@@ -39,7 +39,7 @@ pub struct Keys {
     /// The time that the host needs to save its keyring on a fast disk.
     pub save_time: Duration,
     /// The rotations that the host has led.
-    pub led: Vec<Led>,
+    pub led: Vec<RotationRun>,
     /// The manual key changes (`fyrd keys -here`), each with its result once it has completed.
     pub by_hand: Vec<(Change, Option<Result<(), String>>)>,
     /// The notes that rotation leaders have asked this host to store.
@@ -53,7 +53,7 @@ pub struct Keys {
 /// A rotation that a host leads or has led. Its operator continues it at each pause.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Led {
+pub struct RotationRun {
     /// The kind of the rotation.
     pub plan: Plan,
     /// The new key, or the one to withdraw.
@@ -70,7 +70,11 @@ pub struct Led {
     has_ended: bool,
 }
 
-impl Led {
+// The released name.
+#[doc(hidden)]
+pub use RotationRun as Led;
+
+impl RotationRun {
     /// True until the rotation has ended, or its leader has crashed.
     pub fn is_running(&self) -> bool {
         !self.has_ended
@@ -113,10 +117,10 @@ impl Led {
 
 impl World {
     /// Makes a host lead a rotation. `change` adjusts the operator's options.
-    pub fn rotate(&mut self, id: HostId, plan: Plan, key: Key, change: impl FnOnce(&mut Led)) {
+    pub fn rotate(&mut self, id: HostId, plan: Plan, key: Key, change: impl FnOnce(&mut RotationRun)) {
         let rotation = RotationId(NonZeroU64::MIN.saturating_add(self.net.rng.random()));
         let host = &mut self.hosts[id.0];
-        host.keys.led.push(Led {
+        host.keys.led.push(RotationRun {
             plan: plan.clone(),
             key,
             progress: Vec::new(),
@@ -126,9 +130,9 @@ impl World {
             id: rotation,
             has_ended: false,
         });
-        let led = host.keys.led.last_mut().expect("it was just added");
-        change(led);
-        let timeout = led.timeout;
+        let run = host.keys.led.last_mut().expect("it was just added");
+        change(run);
+        let timeout = run.timeout;
 
         #[cfg(feature = "campaign")]
         let plan = super::fault::apply_to_plan(host, plan);
@@ -144,8 +148,8 @@ impl World {
     /// Cancels the rotations that a host leads, as Ctrl-C does.
     pub fn cancel_rotations(&mut self, id: HostId) {
         let host = &mut self.hosts[id.0];
-        let running = host.keys.led.iter().filter(|led| led.is_running());
-        for id in running.map(|led| led.id).collect::<Vec<_>>() {
+        let running = host.keys.led.iter().filter(|run| run.is_running());
+        for id in running.map(|run| run.id).collect::<Vec<_>>() {
             let command = Command::Cancel;
             host.handle_key_input(&self.net, Input::Command { id, command });
         }
@@ -181,20 +185,20 @@ impl Host {
                 self.handle_key_input(net, Input::JobDone { id, result });
             }
             Output::Progress { id, progress } => {
-                let led = self
+                let run = self
                     .keys
                     .led
                     .iter_mut()
-                    .find(|led| led.id == id)
+                    .find(|run| run.id == id)
                     .expect("a rotation of this host");
                 let command = match &progress {
-                    Progress::Surveyed(survey) => Some(led.decide_after_survey(survey)),
-                    Progress::Switched if led.notes.is_empty() => Some(Command::Finish),
-                    Progress::Switched => Some(Command::Store(std::mem::take(&mut led.notes))),
+                    Progress::Surveyed(survey) => Some(run.decide_after_survey(survey)),
+                    Progress::Switched if run.notes.is_empty() => Some(Command::Finish),
+                    Progress::Switched => Some(Command::Store(std::mem::take(&mut run.notes))),
                     _ => None,
                 };
-                led.has_ended = matches!(progress, Progress::Done { .. } | Progress::Stopped(_));
-                led.progress.push((net.now, progress));
+                run.has_ended = matches!(progress, Progress::Done { .. } | Progress::Stopped(_));
+                run.progress.push((net.now, progress));
                 if let Some(command) = command {
                     self.handle_key_input(net, Input::Command { id, command });
                 }
@@ -254,8 +258,8 @@ impl Host {
         {
             self.keyring_file = Some(ring);
         }
-        for led in &mut self.keys.led {
-            led.has_ended = true;
+        for run in &mut self.keys.led {
+            run.has_ended = true;
         }
     }
 

@@ -7,9 +7,9 @@ use fyrd_core::serf::{Answer, Command, MemberStatus, Tags};
 use fyrd_core::wire::Suspect;
 use fyrd_keys::{Key, Keyring};
 use fyrd_sim::check::{
-    Checker, DeadFail, ExactlyOnce, Gossips, HandledOnce, InOrder, KeepsWord, KnowHostKeys, LivingStay,
-    NeverBack, NoFalseFailure, QueriesComplete, QuietRotation, Recorded, Sealed, ViewsAgree, Watch,
-    WithinBounds,
+    Checker, DurableClocks, EventualAccuracy, ExactlyOnce, FailuresDetected, Gossips, HandledOnce, InOrder,
+    KnowHostKeys, MonotonicClocks, NoFalseFailure, QueriesComplete, QuietRotation, Recorded, Sealed,
+    ViewsAgree, Watch, WithinBounds,
 };
 use fyrd_sim::fault::Fault;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
@@ -109,7 +109,7 @@ fn suspect_falsely(world: &mut World, hosts: &[HostId]) {
 fn the_checker_detects_a_live_node_that_stays_listed_as_failed() {
     let found = finding_for_bug(
         None,
-        || Box::new(LivingStay::default()),
+        || Box::new(EventualAccuracy::default()),
         |hosts| Fault::DropRefutations(hosts[2]),
         |world, hosts, watch| {
             suspect_falsely(world, hosts);
@@ -140,7 +140,7 @@ fn the_checker_detects_a_healthy_node_being_declared_failed() {
 #[test]
 fn a_host_with_blocked_io_may_be_declared_failed() {
     let (mut world, hosts) = cluster(None);
-    let mut watch = Watch::with(vec![Box::new(LivingStay::default())]);
+    let mut watch = Watch::with(vec![Box::new(EventualAccuracy::default())]);
     world.block_io(hosts[2]);
     watch.run_for(&mut world, secs(900));
     assert_eq!(world.host(hosts[0]).status_of("n2"), Some(MemberStatus::Failed));
@@ -154,7 +154,7 @@ fn a_host_with_blocked_io_may_be_declared_failed() {
 fn the_checker_detects_a_dead_node_that_stays_listed_as_alive() {
     let found = finding_for_bug(
         None,
-        || Box::new(DeadFail::default()),
+        || Box::new(FailuresDetected::default()),
         |hosts| Fault::AnswerWhenDead(hosts[2]),
         |world, hosts, watch| {
             world.crash(hosts[2]);
@@ -256,7 +256,7 @@ fn the_checker_detects_a_decreasing_incarnation_or_lamport_clock() {
     let forget_after = |action: fn(&mut World, HostId)| {
         let run = |with_fault: bool| {
             let (mut world, hosts) = cluster(None);
-            let mut watch = Watch::with(vec![Box::new(NeverBack::default())]);
+            let mut watch = Watch::with(vec![Box::new(MonotonicClocks::default())]);
             action(&mut world, hosts[2]);
             watch.run_for(&mut world, secs(20));
             if with_fault {
@@ -305,7 +305,7 @@ fn the_checkers_detect_a_snapshot_lost_in_a_restart() {
             world.join_without_replay(host, hosts[0]);
         }
         let mut watch = Watch::with(vec![
-            Box::new(NeverBack::default()),
+            Box::new(MonotonicClocks::default()),
             Box::new(ExactlyOnce::default()),
         ]);
         watch.run_for(&mut world, secs(10));
@@ -407,7 +407,7 @@ fn the_checker_detects_a_member_that_lacks_a_peers_host_key() {
 fn the_checker_detects_clock_values_sent_before_they_are_stored() {
     // Peers receive the messages, and the node crashes before its disk has stored the clocks. A hung disk delays output
     // for 250 ms, and a failed disk exempts the node.
-    let checker = || Box::new(KeepsWord::default()) as Box<dyn Checker>;
+    let checker = || Box::new(DurableClocks::default()) as Box<dyn Checker>;
     for disk in [Disk::Slow(Duration::from_millis(450)), Disk::Hangs] {
         let found = findings_with_snapshots(checker, Fault::SayStored, |world, hosts, watch| {
             world.set_disk(hosts[2], disk);

@@ -13,7 +13,7 @@ use fyrd_core::serf::{Answer, Command, Event, JoinTarget, MemberStatus, QueryPar
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::previous::Previous;
 use fyrd_core::wire::{LeaveIntent, Message, SerfMessage};
-use fyrd_sim::check::{Gossips, InOrder, KeepsWord, Watch};
+use fyrd_sim::check::{DurableClocks, Gossips, InOrder, Watch};
 use fyrd_sim::fault::Fault;
 use fyrd_sim::link::Link;
 use fyrd_sim::{Disk, Fallback, HostId, World, WorldConfig};
@@ -164,7 +164,7 @@ fn the_clock_checker_ignores_replies_that_a_gateway_relays() {
     let (mut world, hosts) = cluster_with_guest(false);
     let gateway = hosts[0];
     let guest = hosts[4];
-    let mut watch = Watch::with(vec![Box::new(KeepsWord::default())]);
+    let mut watch = Watch::with(vec![Box::new(DurableClocks::default())]);
     world.tap();
 
     world.plant(Fault::StopGossip(guest));

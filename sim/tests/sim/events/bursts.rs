@@ -14,7 +14,7 @@ fn idle_cluster(seed: u64, link: Link) -> (World, Vec<HostId>) {
     let mut config = WorldConfig::new(seed);
     config.link = link;
     let mut world = World::new(config);
-    let hosts = world.acquainted(6);
+    let hosts = world.preformed(6);
     world.run_for(secs(40));
     (world, hosts)
 }

@@ -51,7 +51,7 @@ fn measure(seed: u64, profile: &str, count: usize, loss: f64, load: Load) -> u64
         ..WorldConfig::new(seed)
     });
     let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
-    let hosts = world.acquainted_with(count, |config| config.records = true);
+    let hosts = world.preformed_with(count, |config| config.records = true);
     send(&mut world, rng, if count > 100 { 20 } else { 500 }, 200);
     world.run_for(secs(30));
 

@@ -78,7 +78,7 @@ fn an_event_that_only_its_sender_has_reaches_a_large_cluster_before_the_next_one
     // Serf does not gossip its events again after an outage.
     for profile in ["base = 'lan'", "base = 'lan'\nas_serf = true"] {
         let mut world = world(1, "lan");
-        let hosts = world.acquainted_with(300, |config| {
+        let hosts = world.preformed_with(300, |config| {
             if &*config.name == "n0" {
                 config.profile = Profile::parse("sender", profile).unwrap();
             }
@@ -99,7 +99,7 @@ fn an_event_that_only_its_sender_has_reaches_a_large_cluster_before_the_next_one
 fn events_from_an_outage_stay_in_order_when_others_use_their_lamport_times() {
     for missed in [3, 50, 200] {
         let mut world = world(1, "wan");
-        let hosts = world.acquainted(100);
+        let hosts = world.preformed(100);
         world.run_for(secs(5));
 
         world.net.links.partition(&hosts[..1], &hosts[1..]);

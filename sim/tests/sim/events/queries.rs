@@ -26,7 +26,7 @@ fn as_serf() -> Profile {
 /// A cluster whose members answer every query. The last `serfs` of them behave as Serf.
 fn cluster(config: WorldConfig, count: usize, serfs: usize) -> (World, Vec<HostId>) {
     let mut world = World::new(config);
-    let mut hosts = world.acquainted(count - serfs);
+    let mut hosts = world.preformed(count - serfs);
     for number in 0..serfs {
         let host = world.add_with(&format!("serf{number}"), |config| config.profile = as_serf());
         world.join_without_replay(host, hosts[0]);
@@ -294,7 +294,7 @@ fn all_queries_complete_among_3000_hosts_in_30_sites_at_two_percent_loss() {
     let mut world = World::new(config);
     world.set_sites(30);
     world.net.links.change_all(|link| link.loss = 0.02);
-    let hosts = world.acquainted(3000);
+    let hosts = world.preformed(3000);
     for &host in &hosts {
         world.host_mut(host).responder = Some(b"answer".to_vec());
     }

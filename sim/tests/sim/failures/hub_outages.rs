@@ -16,7 +16,7 @@ const MIN_SUSPICION: Duration = Duration::from_secs(30);
 /// A settled cluster whose first host is the hub.
 fn star(seed: u64, spokes: usize) -> (World, Vec<HostId>) {
     let mut world = lossy_world(seed, "wan");
-    let hosts = world.acquainted(spokes + 1);
+    let hosts = world.preformed(spokes + 1);
     separate(&mut world, &hosts[1..]);
     world.run_for(secs(240 + seed % 60));
     (world, hosts)
@@ -110,7 +110,7 @@ fn a_silent_spoke_fails_after_the_minimum_timeout_and_stays_failed() {
 fn cost_of_a_site_that_fails_behind_the_hub() {
     for size in [5, 50] {
         let mut world = lossy_world(1, "wan");
-        let hosts = world.acquainted(1 + 2 * size);
+        let hosts = world.preformed(1 + 2 * size);
         let (survivors, lost) = hosts.split_at(1 + size);
         world.net.links.partition(&survivors[1..], lost);
         world.run_for(secs(600));

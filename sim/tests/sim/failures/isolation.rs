@@ -28,7 +28,7 @@ fn false_positives(seed: u64, gap: Duration, minds_silence: bool) -> [usize; 2] 
     profile.evidence_pause = Duration::ZERO;
     profile.late_ack_max = Duration::ZERO;
     let mut world = World::new(config);
-    let hosts = world.acquainted(60);
+    let hosts = world.preformed(60);
     let (slow, healthy) = hosts.split_at(12);
     for &host in &hosts {
         world.set_pace(host, Duration::from_micros(31));
@@ -131,7 +131,7 @@ fn isolation_handling_does_not_delay_detecting_a_mass_failure() {
 }
 
 fn time_to_detect_mass_failure(mut world: World, left: usize) -> Duration {
-    let hosts = world.acquainted(40);
+    let hosts = world.preformed(40);
     world.run_for(secs(5));
     let (survivors, victims) = hosts.split_at(left);
     for &host in victims {
@@ -263,7 +263,7 @@ fn losing_most_members_is_reported_as_isolation_until_they_are_declared_failed()
 fn a_rack_failure_makes_no_survivor_report_isolation() {
     for seed in 1..=3 {
         let mut world = World::new(WorldConfig::new(seed));
-        let hosts = world.acquainted(100);
+        let hosts = world.preformed(100);
         world.run_for(secs(10));
 
         let (rack, others) = hosts.split_at(30);

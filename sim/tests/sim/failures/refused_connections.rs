@@ -70,7 +70,7 @@ fn median_detection_times(
         .map(|seed| {
             let mut world = world(seed, profile, evidence);
             world.net.links.change_all(|link| *link = link.losing(loss));
-            let hosts = world.acquainted(count);
+            let hosts = world.preformed(count);
             let (first, last) = detection_times(&mut world, &hosts, mode);
             [last, first]
         })
@@ -324,7 +324,7 @@ fn connection_resets_during_a_short_partition_cause_no_false_failure() {
         for isolated in [1, 2, 3, count / 2] {
             for seed in 1..=4 {
                 let mut world = world(seed, profile, true);
-                let hosts = world.acquainted(count);
+                let hosts = world.preformed(count);
                 world.run_for(secs(20));
 
                 let (one, other) = hosts.split_at(isolated);

@@ -12,7 +12,7 @@ use crate::support::{bytes_sent, chosen_seeds, lossy_world, secs};
 fn outage_causes_a_failure(seed: u64) -> bool {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut world = lossy_world(seed, "wan");
-    let hosts = world.acquainted(rng.random_range(2..=9));
+    let hosts = world.preformed(rng.random_range(2..=9));
     world.run_for(rng.random_range(secs(70)..secs(130)));
 
     let isolated = if rng.random() { 1 } else { hosts.len() / 2 };
@@ -38,7 +38,7 @@ fn at_most_five_of_1000_short_outages_cause_a_false_failure() {
 /// sends in 60 probe intervals.
 fn lose_hosts(seed: u64, profile: &str, count: usize, lost: usize) -> (Duration, u64) {
     let mut world = lossy_world(seed, profile);
-    let hosts = world.acquainted(count);
+    let hosts = world.preformed(count);
     let interval = world.host(hosts[0]).config.profile.probe_interval;
     world.run_for(interval * 5);
 

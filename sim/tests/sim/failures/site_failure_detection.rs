@@ -21,7 +21,7 @@ fn three_sites(seed: u64, size: usize, pace: &str) -> (World, Vec<HostId>) {
     config.site = Some(SiteSettings::new("dc", profile(pace).pace()));
     let mut world = World::new(config);
     world.net.links.set_map(Map::three_regions());
-    let hosts = world.acquainted(3 * size);
+    let hosts = world.preformed(3 * size);
     world.run_for(secs(60));
     (world, hosts)
 }
@@ -115,7 +115,7 @@ fn a_large_site_whose_inner_network_breaks_accuses_few_hosts() {
         let mut config = WorldConfig::new(seed);
         config.profile = profile("wan");
         let mut world = World::new(config);
-        let hosts = world.acquainted(32);
+        let hosts = world.preformed(32);
         let (site, outside) = hosts.split_at(30);
         for &host in &hosts {
             let name = if outside.contains(&host) { "west" } else { "east" };

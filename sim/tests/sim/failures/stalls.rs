@@ -171,7 +171,7 @@ fn with_snapshots(seed: u64, count: usize) -> (World, Vec<HostId>) {
         link,
         ..WorldConfig::new(seed)
     });
-    let hosts = world.acquainted_with(count, |config| config.records = true);
+    let hosts = world.preformed_with(count, |config| config.records = true);
     (world, hosts)
 }
 

@@ -21,7 +21,7 @@ fn three_sites(seed: u64, count: usize, loss: f64, has_site_tag: bool) -> (World
     config.site = has_site_tag.then(|| SiteSettings::new("dc", profile("lan").pace()));
     let mut world = World::new(config);
     world.net.links.set_map(Map::three_regions().losing(loss));
-    let hosts = world.acquainted(count);
+    let hosts = world.preformed(count);
     world.run_for(secs(60));
     (world, hosts)
 }

@@ -31,7 +31,7 @@ fn idle_cluster(profile: Profile, link: Link, nodes: usize, seed: u64) -> (World
     config.link = link;
     config.compress = false;
     let mut world = World::new(config);
-    let hosts = world.acquainted(nodes);
+    let hosts = world.preformed(nodes);
     world.run_for(secs(5));
     (world, hosts)
 }

@@ -29,7 +29,7 @@ fn idle_cluster(profile: Profile, nodes: usize, seed: u64) -> (World, Vec<HostId
     config.link = Link::lan();
     config.compress = false;
     let mut world = World::new(config);
-    let hosts = world.acquainted(nodes);
+    let hosts = world.preformed(nodes);
     world.run_for(secs(40));
     (world, hosts)
 }

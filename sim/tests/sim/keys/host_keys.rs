@@ -16,7 +16,7 @@ fn fleet(count: usize, loss: f64) -> (World, Vec<HostId>) {
         profile: Profile::builtin("wan").unwrap(),
         ..WorldConfig::new(1)
     });
-    let hosts = world.acquainted(count);
+    let hosts = world.preformed(count);
     (world, hosts)
 }
 

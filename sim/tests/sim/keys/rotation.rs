@@ -13,7 +13,7 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_keys::{Key, Keyring};
 use fyrd_sim::check::{Readable, Watch};
 use fyrd_sim::fault::Fault;
-use fyrd_sim::host::keys::Led;
+use fyrd_sim::host::keys::RotationRun;
 use fyrd_sim::link::Link;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
@@ -44,7 +44,7 @@ fn rotate_exclusively(world: &mut World, leader: HostId, chosen: &[HostId], new:
     world.rotate(leader, Plan::Exclusive { key: key(new), hosts }, key(new), |_| {});
 }
 
-fn last_rotation(world: &World, leader: HostId) -> &Led {
+fn last_rotation(world: &World, leader: HostId) -> &RotationRun {
     world.host(leader).keys.led.last().expect("a rotation")
 }
 
@@ -113,7 +113,7 @@ fn time_under_loss(seed: u64, count: usize, profile: &str, link: Link) -> Durati
     config.link = link;
     config.profile = Profile::builtin(profile).expect("a profile");
     let mut world = World::new(config);
-    let hosts = world.acquainted(count);
+    let hosts = world.preformed(count);
 
     let start = world.now();
     rotate(&mut world, hosts[0], 1);
@@ -214,28 +214,28 @@ fn of_two_rotations_that_overlap_at_most_one_removes_a_key() {
         watch.run_for(&mut world, Duration::from_secs(10));
         assert_eq!(findings(&watch), "", "seed {seed}");
 
-        let all: Vec<&Led> = hosts
+        let all: Vec<&RotationRun> = hosts
             .iter()
             .flat_map(|&host| &world.host(host).keys.led)
             .collect();
-        let has_removed = |led: &Led| {
-            led.progress
+        let has_removed = |run: &RotationRun| {
+            run.progress
                 .iter()
                 .any(|(_, it)| matches!(it, Progress::Began(Stage::Remove(_))))
         };
         assert!(
-            all.iter().filter(|led| has_removed(led)).count() <= 1,
+            all.iter().filter(|run| has_removed(run)).count() <= 1,
             "seed {seed}: {all:?}"
         );
         // A rotation that starts after the other has completed on its host keeps waiting for the excluded host.
-        let is_explained = |led: &&Led| {
+        let is_explained = |run: &&RotationRun| {
             matches!(
-                led.cause(),
+                run.cause(),
                 None | Some(Cause::Rival(_) | Cause::Refused | Cause::Superseded)
             )
         };
         assert!(all.iter().all(is_explained), "seed {seed}: {all:?}");
-        successes += all.iter().filter(|led| led.is_done()).count();
+        successes += all.iter().filter(|run| run.is_done()).count();
     }
 
     assert!(successes > 10, "{successes}");
@@ -655,7 +655,7 @@ fn hosts_included_in_an_exclusive_rotation_store_its_notes_before_any_key_is_rem
         hosts: ["n1".to_owned(), "n2".to_owned()].into(),
     };
 
-    world.rotate(hosts[0], plan, key(1), |led| led.notes = notes.to_vec());
+    world.rotate(hosts[0], plan, key(1), |run| run.notes = notes.to_vec());
     run_to_stage(&mut world, hosts[0], Stage::Remove(None));
     let stored: Vec<usize> = hosts
         .iter()
@@ -726,8 +726,8 @@ fn a_rotation_waits_for_a_rebooting_member_as_long_as_its_timeout() {
         world.ask(hosts[2], Command::Leave);
         world.stop(hosts[2]);
         let skip = BTreeSet::new();
-        world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |led| {
-            led.timeout = Duration::from_secs(timeout)
+        world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |run| {
+            run.timeout = Duration::from_secs(timeout)
         });
 
         world.run_for(Duration::from_secs(down_for));

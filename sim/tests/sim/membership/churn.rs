@@ -65,7 +65,7 @@ fn churn_causes_no_false_failure_loses_no_event_and_hardly_delays_any() {
 #[test]
 fn an_event_does_not_wait_while_its_sender_learns_of_new_members() {
     let mut world = World::new(WorldConfig::new(1));
-    let hosts = world.acquainted(20);
+    let hosts = world.preformed(20);
     let sender = world.add("sender");
     world.join_without_replay(sender, hosts[0]);
     assert!(

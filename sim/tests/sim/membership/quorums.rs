@@ -249,7 +249,7 @@ fn time_to_lose_quorum(seed: u64, profile: &str, has_sites: bool) -> Duration {
     if profile == "wan" {
         world.net.links.set_map(Map::three_regions());
     }
-    let hosts = world.acquainted(18);
+    let hosts = world.preformed(18);
     world.run_for(secs(180));
 
     // The map puts the hosts into its regions in turn.

@@ -66,7 +66,7 @@ fn failure_count(world: &World, hosts: &[HostId]) -> usize {
 #[ignore = "slow"]
 fn a_thousand_hosts_that_become_unready_at_once_converge_without_failures() {
     let mut world = World::new(WorldConfig::new(1));
-    let hosts = world.acquainted(1000);
+    let hosts = world.preformed(1000);
     world.run_for(Duration::from_secs(5));
 
     let unready = Tags::from([("unready".to_owned(), "database".to_owned())]);

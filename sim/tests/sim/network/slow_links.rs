@@ -155,8 +155,8 @@ fn varying_delays_and_short_gaps_lose_no_event_member_or_rotation() {
                 sent.push(name);
                 run_on_mobile_link(&mut world, far, &mut rng);
             }
-            let led = &world.host(leader).keys.led[0];
-            assert!(led.is_done(), "seed {seed}: {:?}", led.progress);
+            let run = &world.host(leader).keys.led[0];
+            assert!(run.is_done(), "seed {seed}: {:?}", run.progress);
         }
 
         run_on_mobile_link(&mut world, far, &mut rng);

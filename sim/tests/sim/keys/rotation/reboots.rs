@@ -87,8 +87,8 @@ fn hosts_that_reboot_in_the_second_and_fourth_minute_get_the_new_key() {
         shut_down(&mut world, hosts[2]);
         if has_timeout {
             let skip = BTreeSet::new();
-            world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |led| {
-                led.timeout = secs(120)
+            world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |run| {
+                run.timeout = secs(120)
             });
         } else {
             rotate_with_default_flags(&mut world, hosts[0]);
@@ -311,8 +311,8 @@ fn a_long_timeout_also_covers_a_host_that_left_over_two_minutes_ago() {
         shut_down(&mut world, hosts[3]);
         world.run_for(secs(age));
         let skip = BTreeSet::new();
-        world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |led| {
-            led.timeout = secs(240)
+        world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |run| {
+            run.timeout = secs(240)
         });
 
         assert_all_get_the_key(&mut world, &hosts[..3]);

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use fyrd_keys::MAX_KEYS;
-use fyrd_sim::check::{Checker, HandWins, TrueSuccess};
+use fyrd_sim::check::{Checker, ManualRekeySucceeds, TrueSuccess};
 use fyrd_sim::thief::{Tactic, Thief};
 
 use super::*;
@@ -94,7 +94,12 @@ fn the_checker_detects_a_rotation_that_falsely_reports_success() {
 
 /// Changes the key by hand on rings that the thief has filled. Returns the findings.
 fn change_by_hand(seed: u64, tactic: Tactic, fault: Option<fn(HostId) -> Fault>) -> String {
-    let mut scenario = TheftScenario::new(seed, tactic, |thief| Box::new(HandWins::new(thief)), fault);
+    let mut scenario = TheftScenario::new(
+        seed,
+        tactic,
+        |thief| Box::new(ManualRekeySucceeds::new(thief)),
+        fault,
+    );
     let full = scenario.remaining[0];
     scenario.thief.fill_ring(&mut scenario.world, full);
     scenario.world.run_for(Duration::from_secs(2));
@@ -136,7 +141,7 @@ fn a_manual_key_change_succeeds_on_keyrings_that_a_thief_has_filled() {
 fn the_checker_detects_a_thief_replacing_a_manually_installed_key() {
     for (fault, is_noticed) in [(false, false), (true, true)] {
         let (mut world, hosts) = cluster(7, 3);
-        let mut watch = Watch::with(vec![Box::new(HandWins::new(hosts[2]))]);
+        let mut watch = Watch::with(vec![Box::new(ManualRekeySucceeds::new(hosts[2]))]);
         if fault {
             world.plant(Fault::SkipLock(hosts[1]));
         }

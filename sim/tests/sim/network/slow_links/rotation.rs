@@ -22,8 +22,8 @@ fn a_rotation_succeeds_with_round_trips_of_four_seconds() {
 
             world.rotate(leader, plan, key(1), |_| {});
             world.run_for(secs(40));
-            let led = &world.host(leader).keys.led[0];
-            assert!(led.is_done(), "{round_trip} ms: {:?}", led.progress);
+            let run = &world.host(leader).keys.led[0];
+            assert!(run.is_done(), "{round_trip} ms: {:?}", run.progress);
         }
     }
 }
@@ -50,7 +50,7 @@ fn a_member_that_falls_silent_in_the_switch_does_not_prolong_a_short_timeout() {
     for timeout in [2, 5] {
         let (mut world, hosts) = cluster(1, 3, 0);
         set_round_trip(&mut world, hosts[2], millis(100));
-        world.rotate(hosts[0], ordinary(), key(1), |led| led.timeout = secs(timeout));
+        world.rotate(hosts[0], ordinary(), key(1), |run| run.timeout = secs(timeout));
         for _ in 0..1000 {
             let progress = &world.host(hosts[0]).keys.led[0].progress;
             if !matches!(progress.last(), Some((_, Progress::Began(Stage::Use)))) {
