@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tempfile::TempDir;
 
 use super::port::Port;
+use super::process::KillOnDrop;
 use super::{CommandOutput, Kind, Member, SERF_REPAIR_TIMEOUT, TIMEOUT, eventually, parse_members, signal};
 
 /// Both Fyrd and Serf print this once startup, including joins, has succeeded.
@@ -158,7 +159,7 @@ pub struct Agent {
     gossip: Port,
     rpc: Port,
     directory: TempDir,
-    child: Option<Child>,
+    child: Option<KillOnDrop>,
 }
 
 impl Agent {
@@ -203,7 +204,7 @@ impl Agent {
 
     /// The process id.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().map(Child::id).expect("the agent runs")
+        self.child.as_ref().expect("the agent runs").id()
     }
 
     /// A file in the agent's own directory.
@@ -277,14 +278,7 @@ impl Agent {
             self.builder.kind != Kind::Windows,
             "wine can leak the sockets of a killed program: use Wine::crash"
         );
-        self.kill_process();
-    }
-
-    fn kill_process(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.child = None;
     }
 
     /// Waits for the process to exit, and returns its exit status.
@@ -520,6 +514,7 @@ impl Agent {
             .stdout(log.try_clone().expect("the log file"))
             .stderr(log)
             .spawn()
+            .map(KillOnDrop)
             .unwrap_or_else(|error| panic!("{}: {error}", line[0]));
         self.child = Some(child);
         start
@@ -553,7 +548,8 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        self.kill_process();
+        // Kill the process before its log is read and its ports are released.
+        self.child = None;
         if std::thread::panicking() {
             let log = self.log();
             // Serf logs each poll, which would push everything else out of the tail.

@@ -2,17 +2,18 @@
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
 use super::CommandOutput;
+use super::process::KillOnDrop;
 use super::tier::{is_root, unshare};
 
 /// A tmpfs in its own mount namespace, which an idle process keeps alive.
 #[derive(Debug)]
 pub struct Disk {
-    namespace_holder: Child,
+    namespace_holder: KillOnDrop,
     directory: TempDir,
 }
 
@@ -30,6 +31,7 @@ impl Disk {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
+            .map(KillOnDrop)
             .map_err(|error| format!("unshare: {error}"))?;
         let mut disk = Disk {
             namespace_holder,
@@ -85,12 +87,5 @@ impl Disk {
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         }
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        let _ = self.namespace_holder.kill();
-        let _ = self.namespace_holder.wait();
     }
 }

@@ -1,8 +1,9 @@
 //! Isolated networks built from namespaces: a single host, or several hosts with a router or a switch.
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use super::process::KillOnDrop;
 use super::tier::{is_root, unshare};
 /// The network's only address besides loopback. It is private according to RFC 6890.
 pub const PRIVATE_ADDRESS: &str = "10.77.0.1";
@@ -21,7 +22,7 @@ exec cat";
 /// A network namespace, which an idle process keeps alive.
 #[derive(Debug)]
 pub struct Network {
-    namespace_holder: Child,
+    namespace_holder: KillOnDrop,
 }
 
 impl Network {
@@ -40,6 +41,7 @@ impl Network {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
+            .map(KillOnDrop)
             .map_err(|error| format!("unshare: {error}"))?;
         let mut network = Network { namespace_holder };
         network.wait_until_ready()?;
@@ -387,6 +389,7 @@ impl Network {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
+            .map(KillOnDrop)
             .map_err(|error| format!("unshare: {error}"))?;
         let mut network = Network { namespace_holder };
         network.wait_until_ready()?;
@@ -420,12 +423,5 @@ impl Network {
             return Ok(());
         }
         Err(format!("{text}: {}", String::from_utf8_lossy(&output.stderr)))
-    }
-}
-
-impl Drop for Network {
-    fn drop(&mut self) {
-        let _ = self.namespace_holder.kill();
-        let _ = self.namespace_holder.wait();
     }
 }

@@ -1,4 +1,32 @@
-//! The resource usage of a process, read from `/proc`.
+//! Child processes that end with their test, and the resource usage of a process, read from `/proc`.
+
+use std::ops::{Deref, DerefMut};
+use std::process::Child;
+
+/// A child process that is killed and reaped on drop, so that a failed test does not leave it running.
+#[derive(Debug)]
+pub struct KillOnDrop(pub Child);
+
+impl Deref for KillOnDrop {
+    type Target = Child;
+
+    fn deref(&self) -> &Child {
+        &self.0
+    }
+}
+
+impl DerefMut for KillOnDrop {
+    fn deref_mut(&mut self) -> &mut Child {
+        &mut self.0
+    }
+}
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
 
 /// The resources of a process. If they do not return to the old values, there is a leak.
 #[derive(Clone, Copy, Debug)]

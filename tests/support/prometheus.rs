@@ -1,19 +1,21 @@
 //! Starts and queries a Prometheus server.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::port::Port;
+use super::process::KillOnDrop;
 use super::tier::Tier;
 use super::{TIMEOUT, eventually};
 
 /// A running Prometheus in a directory of its own.
 pub struct Prometheus {
+    /// First, so that it is killed before its port and directory are released.
+    process: KillOnDrop,
     port: Port,
     launcher: Vec<String>,
-    process: Child,
     _directory: TempDir,
 }
 
@@ -57,6 +59,7 @@ impl Prometheus {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
+            .map(KillOnDrop)
             .expect("prometheus is needed for this test; tests/run installs it");
         Prometheus {
             port,
@@ -98,12 +101,5 @@ impl Prometheus {
             found if found == names => Ok(()),
             found => Err(format!("{found:?}")),
         });
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

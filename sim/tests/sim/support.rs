@@ -9,7 +9,7 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::SerfMessage;
 use fyrd_keys::{Cipher, Key};
 use fyrd_sim::link::Link;
-use fyrd_sim::{World, WorldConfig};
+use fyrd_sim::{HostId, World, WorldConfig};
 
 /// The IP and UDP headers.
 const DATAGRAM_OVERHEAD: u64 = 28;
@@ -55,6 +55,12 @@ pub(crate) fn unreliable_link() -> Link {
         reorder: 0.25,
         ..Link::default()
     }
+}
+
+/// The names of the user events that a host has delivered, in order.
+pub(crate) fn delivered_names(world: &World, host: HostId) -> Vec<String> {
+    let events = world.host(host).user_events();
+    events.into_iter().map(|(name, _)| name).collect()
 }
 
 pub(crate) fn encode_serf(message: &SerfMessage<'_>) -> Vec<u8> {

@@ -7,11 +7,12 @@
 mod streaming;
 
 use std::ffi::{OsStr, OsString};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use regex::Regex;
 
+use crate::support::process::KillOnDrop;
 use crate::support::{Kind, TIMEOUT};
 
 const FYRD: &str = env!("CARGO_BIN_EXE_fyrd");
@@ -20,7 +21,7 @@ const OTHER_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 
 /// A real Serf agent on free ports of 127.0.0.1; killed on drop.
 struct Agent {
-    child: Child,
+    child: KillOnDrop,
     gossip: String,
     rpc: String,
 }
@@ -43,6 +44,7 @@ impl Agent {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
+            .map(KillOnDrop)
             .expect("these tests need the program serf");
         let agent = Agent { child, gossip, rpc };
         // With rpc_auth set, "Authentication required" also shows that the agent is up.
@@ -97,13 +99,6 @@ impl Agent {
             code.is_some()
         });
         code.unwrap().code()
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

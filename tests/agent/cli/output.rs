@@ -2,8 +2,9 @@
 //! `script` provides the terminals.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use crate::support::process::KillOnDrop;
 use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until, wait_all_alive};
 
 fn start(builder: AgentBuilder) -> Agent {
@@ -248,16 +249,6 @@ fn members_watch_and_monitor_stream_changes_as_json() {
         (&event["name"], &event["payload"]),
         (&"deploy".into(), &"x\ny".into())
     );
-}
-
-/// A child process that is killed on drop.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[test]

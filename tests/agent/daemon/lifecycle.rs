@@ -5,11 +5,12 @@ use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::support::process::KillOnDrop;
 use crate::support::{AgentBuilder, Kind, TIMEOUT};
 
 /// An agent that is killed when the test is over.
 struct Agent {
-    child: Child,
+    child: KillOnDrop,
     out: BufReader<ChildStdout>,
     output: String,
     rpc: String,
@@ -31,6 +32,7 @@ impl Agent {
             .args(flags)
             .stdout(Stdio::piped())
             .spawn()
+            .map(KillOnDrop)
             .unwrap();
         let out = BufReader::new(child.stdout.take().unwrap());
         Agent {
@@ -80,13 +82,6 @@ impl Agent {
         self.out.read_to_string(&mut rest).unwrap();
         self.output.push_str(&rest);
         (code, std::mem::take(&mut self.output))
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

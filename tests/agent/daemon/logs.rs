@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 
 use serde_json::Value;
 
+use crate::support::process::KillOnDrop;
 use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until};
 
 fn parse_json_lines(text: &str) -> Vec<Value> {
@@ -144,16 +145,6 @@ fn the_journal_has_advice_after_a_failed_start() {
     ] {
         let journal = fails_with(flag);
         assert!(journal.contains(advice), "{journal}");
-    }
-}
-
-/// Kills a process on drop, even if the test fails.
-struct KillOnDrop(std::process::Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

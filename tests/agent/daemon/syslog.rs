@@ -5,10 +5,11 @@
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::support::port::Port;
+use crate::support::process::KillOnDrop;
 use crate::support::tier::unshare;
 use crate::support::{self, Kind, TIMEOUT, eventually, until};
 
@@ -31,15 +32,6 @@ fn command(kind: Kind, directory: &Path, flags: &[&str]) -> Command {
         .args(flags)
         .stdin(Stdio::null());
     command
-}
-
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 fn start(kind: Kind, directory: &Path, rpc: &Port, flags: &[&str]) -> KillOnDrop {
@@ -84,7 +76,7 @@ fn syslog_records_match_serf() {
         let daemon = UnixDatagram::bind(directory.path().join("log")).unwrap();
         let rpc = Port::reserve();
         let agent = start(kind, directory.path(), &rpc, &[&settings]);
-        let pid = agent.0.id();
+        let pid = agent.id();
 
         let record = receive(&daemon, "EventMemberJoin");
         let pattern = format!(
@@ -118,7 +110,7 @@ fn the_log_level_filters_syslog_records() {
     );
     await_start(Kind::Fyrd, directory.path(), &rpc);
 
-    support::signal(agent.0.id(), "TERM");
+    support::signal(agent.id(), "TERM");
     let mut buffer = [0; 4096];
     daemon.set_read_timeout(Some(TIMEOUT)).unwrap();
     let len = daemon.recv(&mut buffer).unwrap();
@@ -229,10 +221,10 @@ fn a_full_stdout_pipe_blocks_neither_rpc_nor_shutdown() {
     let info = Kind::Fyrd.run(&["info", &addr, "-rpc-timeout=0"]);
     assert_eq!(info.code, Some(0), "{info:?}");
 
-    support::signal(agent.0.id(), "TERM");
+    support::signal(agent.id(), "TERM");
     // The agent exits even though its output is blocked.
     let code = eventually("the agent ends", Duration::from_secs(20), || {
-        agent.0.try_wait().unwrap().ok_or_else(|| "it runs".to_string())
+        agent.try_wait().unwrap().ok_or_else(|| "it runs".to_string())
     });
     assert_eq!(code.code(), Some(1));
 

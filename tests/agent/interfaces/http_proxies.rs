@@ -4,19 +4,20 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
 use crate::support::network::Network;
 use crate::support::port::Port;
+use crate::support::process::KillOnDrop;
 use crate::support::tier::Tier;
 use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually};
 
 /// A proxy process with its own directory.
 struct Proxy {
-    process: Child,
+    _process: KillOnDrop,
     directory: TempDir,
 }
 
@@ -35,15 +36,12 @@ impl Proxy {
             .arg(&file)
             .stdin(Stdio::null())
             .spawn()
+            .map(KillOnDrop)
             .expect("setpriv");
-        Proxy { process, directory }
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        Proxy {
+            _process: process,
+            directory,
+        }
     }
 }
 

@@ -1,9 +1,10 @@
 //! The library's distributed cache example, in a cluster with Serf.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use crate::support::port::Port;
+use crate::support::process::KillOnDrop;
 use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually, signal, until};
 
 const KEYS: [&str; 12] = [
@@ -12,7 +13,7 @@ const KEYS: [&str; 12] = [
 
 /// A running example.
 struct Cache {
-    child: Child,
+    child: KillOnDrop,
     _port: Port,
 }
 
@@ -30,6 +31,7 @@ impl Cache {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
+            .map(KillOnDrop)
             .expect("the example, which tests/run builds");
         Cache { child, _port: port }
     }
@@ -46,13 +48,6 @@ impl Cache {
         let errors = printed(self.child.stderr.as_mut().expect("a pipe"));
         assert!(status.success() && errors.is_empty(), "{status}: {errors}");
         printed(self.child.stdout.as_mut().expect("a pipe"))
-    }
-}
-
-impl Drop for Cache {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -4,7 +4,7 @@
 //! is one command, which prints nothing. In a `console` block, each command follows a `$`, and its output follows it.
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Instant;
 
@@ -12,6 +12,7 @@ use regex::Regex;
 
 use super::{UMASK, matches_documented, read};
 use crate::support::hosts::Hosts;
+use crate::support::process::KillOnDrop;
 use crate::support::{TIMEOUT, eventually};
 
 #[test]
@@ -93,7 +94,8 @@ fn commands(text: &str) -> Vec<Command> {
 
 /// An interactive shell on a pseudo-terminal. Its prompt is a line with the last exit code.
 struct Terminal {
-    process: Child,
+    /// Killing it leaves the shell and its jobs, which end with the host.
+    process: KillOnDrop,
     lines: Receiver<String>,
 }
 
@@ -109,6 +111,7 @@ impl Terminal {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
+            .map(KillOnDrop)
             .expect("a shell");
 
         let output = BufReader::new(process.stdout.take().expect("a pipe"));
@@ -179,14 +182,6 @@ impl Terminal {
             printed.push('\n');
         }
         printed
-    }
-}
-
-impl Drop for Terminal {
-    fn drop(&mut self) {
-        // The shell and its jobs end with the host.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use super::model::keys::Keys;
 use super::model::queries::Queries;
 use super::model::runs::{FAILING_START, Handler, Run};
 use crate::support::port::Port;
+use crate::support::process::KillOnDrop;
 use crate::support::{Agent, CommandOutput, Kind, eventually};
 
 /// Long enough for two push/pulls with `wan` on a busy machine.
@@ -39,7 +40,7 @@ pub struct Cluster {
 /// A key command that runs in the background. Its output goes to the file `keys.out` of its host.
 struct KeyCommand {
     leader: usize,
-    child: Child,
+    child: KillOnDrop,
 }
 
 /// Forms a cluster, carries out the actions, and lets it settle. Panics at the first broken invariant.
@@ -441,6 +442,7 @@ impl Cluster {
             .stdout(output.try_clone().expect("a file"))
             .stderr(output)
             .spawn()
+            .map(KillOnDrop)
             .expect("the command");
         self.key_command = Some(KeyCommand { leader, child });
     }
@@ -484,13 +486,6 @@ impl Cluster {
 
 /// Without this flag, a key command waits longer than [`TIMEOUT`] for a host that has left and stays down.
 pub const KEY_TIMEOUT: &str = "-timeout=30s";
-
-impl Drop for KeyCommand {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
 
 /// Keeps the whole logs of a run that has failed.
 impl Drop for Cluster {

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
 use crate::support::network::RoutedNetwork;
+use crate::support::process::KillOnDrop;
 use crate::support::tier::tool;
 use crate::support::{KEY_16, KEY_32, signal, until};
 
@@ -53,7 +54,7 @@ struct Pod {
     launcher: Vec<String>,
     directory: PathBuf,
     variables: BTreeMap<String, String>,
-    agent: Option<Child>,
+    agent: Option<KillOnDrop>,
 }
 
 impl Pod {
@@ -124,7 +125,7 @@ impl Pod {
             .stderr(log.try_clone().expect("a log"))
             .stdout(log)
             .spawn();
-        self.agent = Some(agent.expect("unshare"));
+        self.agent = Some(KillOnDrop(agent.expect("unshare")));
     }
 
     /// Stops the agent with SIGTERM, as a container engine does.
@@ -163,15 +164,6 @@ impl Pod {
     fn alive_count(&self) -> usize {
         let members = self.fyrd(&["members", "-status=alive"]).stdout;
         String::from_utf8_lossy(&members).lines().count()
-    }
-}
-
-impl Drop for Pod {
-    fn drop(&mut self) {
-        if let Some(agent) = &mut self.agent {
-            let _ = agent.kill();
-            let _ = agent.wait();
-        }
     }
 }
 

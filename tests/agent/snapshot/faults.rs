@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use crate::support::device::Device;
+use crate::support::process::KillOnDrop;
 use crate::support::tier::{tool, unshare};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -398,16 +399,6 @@ fn a_start_without_file_locks_reads_the_snapshot() {
     fs::remove_dir_all(&path).unwrap();
     write_snapshot(&path, 20);
     assert_eq!(without_locks().0, 20);
-}
-
-/// Kills a process on drop.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// A power cut loses everything that is only in the page cache. Half of the cuts come in the first second. Set

@@ -2,9 +2,9 @@
 
 use std::fs;
 use std::io::Write;
-use std::process::Child;
 use std::time::UNIX_EPOCH;
 
+use crate::support::process::KillOnDrop;
 use crate::support::tier::tool;
 use crate::support::{Agent, AgentBuilder, Kind, until};
 
@@ -12,7 +12,7 @@ const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/autoscaler"
 
 /// The autoscaler and the load balancer's agent. Both are killed on drop.
 struct Autoscaler {
-    process: Child,
+    process: KillOnDrop,
     agent: Agent,
 }
 
@@ -44,6 +44,7 @@ impl Autoscaler {
             .stdout(log.try_clone().expect("a log"))
             .stderr(log)
             .spawn()
+            .map(KillOnDrop)
             .expect("python3");
         Autoscaler { process, agent }
     }
@@ -71,8 +72,6 @@ impl Drop for Autoscaler {
         if std::thread::panicking() {
             eprintln!("{}", self.agent.read("scale.log"));
         }
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

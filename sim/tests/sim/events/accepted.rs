@@ -8,7 +8,7 @@ use fyrd_sim::fault::Fault;
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-use crate::support::millis;
+use crate::support::{delivered_names, millis};
 
 /// A cluster with the `wan` profile, encryption and snapshots.
 fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
@@ -71,11 +71,6 @@ fn event(name: &str, payload: &str, coalesce: bool) -> Command {
 fn send(world: &mut World, host: HostId, name: &str) {
     let id = world.command(host, event(name, "", false));
     assert_eq!(world.host(host).answers[&id].1, Answer::Done);
-}
-
-fn delivered_names(world: &World, host: HostId) -> Vec<String> {
-    let events = world.host(host).user_events();
-    events.into_iter().map(|(name, _)| name).collect()
 }
 
 #[test]

@@ -7,7 +7,7 @@ use fyrd_core::serf::{Answer, Command, JoinTarget};
 use fyrd_core::wire::{Message, Scratch, SerfMessage, UserEvent, decode_datagram};
 use fyrd_sim::{World, WorldConfig};
 
-use crate::support::{encode_serf, secs, unreliable_link, user_event};
+use crate::support::{delivered_names, encode_serf, secs, unreliable_link, user_event};
 
 const SEEDS: [u64; 4] = [11, 12, 13, 14];
 
@@ -195,13 +195,7 @@ fn a_join_that_ignores_old_events_gets_new_ones_only() {
         world.run_for(secs(120));
         world.ask(hosts[2], user_event("new", b""));
         world.run_for(secs(10));
-        let names: Vec<_> = world
-            .host(late)
-            .user_events()
-            .into_iter()
-            .map(|(name, _)| name)
-            .collect();
-        assert_eq!(names, expected);
+        assert_eq!(delivered_names(&world, late), expected);
     }
 }
 

@@ -5,18 +5,13 @@ use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, Seeds, Tags};
 use fyrd_keys::Key;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
-use crate::support::{key, secs, user_event};
+use crate::support::{delivered_names, key, secs, user_event};
 
 const SEEDS: [u64; 4] = [61, 62, 63, 64];
 
 fn send(world: &mut World, from: HostId, name: &str) {
     let event = user_event(name, "");
     assert_eq!(world.ask(from, event), Answer::Done);
-}
-
-fn delivered_names(world: &World, host: HostId) -> Vec<String> {
-    let events = world.host(host).user_events();
-    events.into_iter().map(|(name, _)| name).collect()
 }
 
 /// Joins without replaying old events, as `fyrd join` and `-retry-join` do.

@@ -16,7 +16,7 @@ use fyrd_sim::{HostId, Tapped, World, WorldConfig};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::{secs, user_event};
+use crate::support::{delivered_names, secs, user_event};
 
 fn world(seed: u64) -> World {
     let mut config = WorldConfig::new(seed);
@@ -144,11 +144,6 @@ fn send_event(world: &mut World, host: HostId, name: &str) {
     world.command(host, event);
 }
 
-fn events(world: &World, host: HostId) -> Vec<String> {
-    let events = world.host(host).user_events();
-    events.into_iter().map(|(name, _)| name).collect()
-}
-
 /// Joins `to`, and waits for the last stream. Gossip and repair have no time to help.
 fn join(world: &mut World, host: HostId, to: HostId) {
     let id = world.join_without_replay(host, to);
@@ -225,7 +220,7 @@ fn a_restart_fetches_what_has_changed_and_no_full_list() {
         .filter(|member| member.status == MemberStatus::Alive);
     assert_eq!(alive.count(), 99);
     assert_eq!(members[tagged.0].tags, tags);
-    assert_eq!(events(&world, restarted), ["missed"]);
+    assert_eq!(delivered_names(&world, restarted), ["missed"]);
     let traffic = Traffic::take(&mut world);
     assert_eq!(traffic.bytes("tcp full list"), 0, "{traffic:?}");
     assert!(traffic.bytes("tcp") < 12_000, "{traffic:?}");
@@ -254,9 +249,9 @@ fn a_new_member_soon_fetches_what_gossip_has_not_brought_it() {
 
     send_event(&mut world, hosts[3], "missed");
     world.run_for(Duration::from_millis(400));
-    assert!(events(&world, new).is_empty());
+    assert!(delivered_names(&world, new).is_empty());
     world.run_for(Duration::from_millis(300));
-    assert_eq!(events(&world, new), ["missed"]);
+    assert_eq!(delivered_names(&world, new), ["missed"]);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use fyrd_sim::{HostId, Tapped, World, WorldConfig};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::{key, millis, secs, user_event};
+use crate::support::{delivered_names, key, millis, secs, user_event};
 
 fn ordinary() -> Plan {
     Plan::Ordinary {
@@ -109,11 +109,6 @@ fn streams_to(world: &mut World, host: HostId) -> Vec<Tapped> {
     packets
 }
 
-fn event_names(world: &World, host: HostId) -> Vec<String> {
-    let events = world.host(host).user_events();
-    events.into_iter().map(|(name, _)| name).collect()
-}
-
 /// Runs for 20 s in which the host's round trip varies up to 3 s, and its link drops all datagrams for up to 2 s.
 fn run_on_mobile_link(world: &mut World, host: HostId, rng: &mut Xoshiro256PlusPlus) {
     for _ in 0..10 {
@@ -162,7 +157,7 @@ fn varying_delays_and_short_gaps_lose_no_event_member_or_rotation() {
         run_on_mobile_link(&mut world, far, &mut rng);
         assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
         for &host in &hosts {
-            assert_eq!(event_names(&world, host), sent, "seed {seed}");
+            assert_eq!(delivered_names(&world, host), sent, "seed {seed}");
         }
     }
 }

@@ -12,12 +12,7 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::{Alive, Message};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-use crate::support::{secs, user_event};
-
-fn delivered_names(world: &World, host: HostId) -> Vec<String> {
-    let events = world.host(host).user_events();
-    events.into_iter().map(|(name, _)| name).collect()
-}
+use crate::support::{delivered_names, secs, user_event};
 
 /// Does the same as the agent with `-retry-join=n0`.
 fn retry_join(world: &mut World, host: HostId) {

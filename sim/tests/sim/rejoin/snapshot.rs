@@ -11,17 +11,12 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::{Alive, Message};
 use fyrd_sim::{HostId, World, WorldConfig};
 
-use crate::support::{secs, user_event};
+use crate::support::{delivered_names, secs, user_event};
 
 const SEEDS: [u64; 4] = [31, 32, 33, 34];
 
 fn named_event(name: &str) -> Command {
     user_event(name, name)
-}
-
-fn delivered_names(world: &World, host: HostId) -> Vec<String> {
-    let events = world.host(host).user_events();
-    events.into_iter().map(|(name, _)| name).collect()
 }
 
 /// The seconds after which failed and left members are reaped. The default of a day would make the tests slow.

@@ -1,15 +1,16 @@
 //! Commands that stream their output, such as `monitor` and `query`, and how they end.
 
 use std::io::{BufRead, BufReader, Read};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
 use super::{Agent, FYRD, poll};
+use crate::support::process::KillOnDrop;
 use crate::support::{self, Kind, TIMEOUT};
 
 /// A running command whose output can be awaited.
 struct RunningCommand {
-    child: Child,
+    child: KillOnDrop,
     lines: mpsc::Receiver<String>,
     seen: Vec<String>,
 }
@@ -22,6 +23,7 @@ impl RunningCommand {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
+            .map(KillOnDrop)
             .unwrap();
 
         let (sender, lines) = mpsc::channel();
@@ -74,13 +76,6 @@ impl RunningCommand {
             .read_to_string(&mut errors)
             .unwrap();
         (code.unwrap().code(), errors)
-    }
-}
-
-impl Drop for RunningCommand {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use fyrd_agent::rpc::client::Client;
@@ -17,6 +17,7 @@ use super::history::{Clocks, HandledEvent, StoredState};
 use super::observer::{NodeState, Observer};
 use crate::support::TIMEOUT;
 use crate::support::port::Port;
+use crate::support::process::KillOnDrop;
 
 pub const SUBJECT: &str = "subject";
 
@@ -29,7 +30,7 @@ pub struct Subject {
     gossip: Port,
     rpc: Port,
     args: Vec<String>,
-    child: Option<Child>,
+    child: Option<KillOnDrop>,
     /// The process ID of each run.
     pids: Vec<u32>,
 }
@@ -100,6 +101,7 @@ impl Subject {
             .stdout(log.try_clone().expect("the log"))
             .stderr(log)
             .spawn()
+            .map(KillOnDrop)
             .expect("setpriv starts");
         self.pids.push(child.id());
         self.child = Some(child);
@@ -188,10 +190,8 @@ impl Subject {
 
 impl Drop for Subject {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        // Kill the process before its log is read and its ports are released.
+        self.child = None;
         if std::thread::panicking() {
             eprintln!("---- end of the log of {SUBJECT} ----\n{}\n", self.log());
         }

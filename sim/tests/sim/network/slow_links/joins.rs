@@ -50,10 +50,10 @@ fn a_new_host_handles_each_event_from_its_join_on_once() {
         }
         world.run_for(secs(10));
 
-        let handled = event_names(&world, far);
+        let handled = delivered_names(&world, far);
         assert!(!owed.is_empty() && handled.ends_with(&owed), "{handled:?}");
         assert!(
-            event_names(&world, hosts[1])[OLD_EVENTS..].ends_with(&handled),
+            delivered_names(&world, hosts[1])[OLD_EVENTS..].ends_with(&handled),
             "{handled:?}"
         );
     }
@@ -66,7 +66,7 @@ fn a_replay_and_a_restart_get_their_events_in_the_join() {
     world.start_with(far, |config| config.replay = true);
     retry_join(&mut world, far, &hosts);
     world.run_for(millis(400));
-    assert_eq!(event_names(&world, far).len(), OLD_EVENTS);
+    assert_eq!(delivered_names(&world, far).len(), OLD_EVENTS);
 
     world.run_for(secs(30));
     world.crash(far);
@@ -75,7 +75,7 @@ fn a_replay_and_a_restart_get_their_events_in_the_join() {
     world.run_for(secs(30));
     world.start(far);
     world.run_for(millis(400));
-    assert_eq!(event_names(&world, far), ["missed"]);
+    assert_eq!(delivered_names(&world, far), ["missed"]);
 }
 
 /// Starts a host whose seeds are 20, 110 and 290 ms away.
@@ -110,7 +110,7 @@ fn a_distant_seed_does_not_make_a_new_host_skip_an_event_sent_after_it_was_liste
         let new = add_host(&mut world, 7946);
         join_distant_seeds(&mut world, new, &hosts);
         deploy_once_listed(&mut world, hosts[polled], new);
-        assert_eq!(event_names(&world, new), ["deploy"], "seed {polled}");
+        assert_eq!(delivered_names(&world, new), ["deploy"], "seed {polled}");
     }
 }
 
@@ -132,7 +132,11 @@ fn a_new_host_joins_seeds_that_accept_no_digests() {
         let new = add_host(&mut world, 7946);
         join_distant_seeds(&mut world, new, &hosts);
         deploy_once_listed(&mut world, hosts[0], new);
-        assert_eq!(event_names(&world, new), ["deploy"], "{serf_seeds} Serf seeds");
+        assert_eq!(
+            delivered_names(&world, new),
+            ["deploy"],
+            "{serf_seeds} Serf seeds"
+        );
         assert!(world.all_see(&hosts, new, MemberStatus::Alive));
     }
 }
@@ -160,7 +164,7 @@ fn a_new_host_skips_an_old_event_that_its_nearest_seed_has_missed() {
         send_event(&mut world, hosts[1], "deploy", Vec::new());
         world.run_for(secs(130));
         assert_eq!(
-            event_names(&world, new),
+            delivered_names(&world, new),
             ["deploy"],
             "{outage} s, reinstalled: {is_reinstalled}"
         );

@@ -55,7 +55,7 @@ impl Rejoin {
     #[track_caller]
     fn expect_all_events_after(&mut self, wait_secs: u64) {
         self.world.run_for(secs(wait_secs));
-        assert_eq!(event_names(&self.world, self.host), numbered(0..self.missed));
+        assert_eq!(delivered_names(&self.world, self.host), numbered(0..self.missed));
     }
 
     /// The peer that has sent each copy of the events, by its index.

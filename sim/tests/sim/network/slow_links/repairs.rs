@@ -17,7 +17,7 @@ fn bytes_to_repair(missed: Range<usize>) -> usize {
     send_large_events(&mut world, hosts[0], missed.end..end);
     world.run_for(secs(20));
 
-    assert_eq!(event_names(&world, far), numbered(0..end));
+    assert_eq!(delivered_names(&world, far), numbered(0..end));
     streams_to(&mut world, far)
         .iter()
         .map(|packet| packet.bytes.len())
