@@ -136,7 +136,7 @@ impl Drop for Hosts {
     }
 }
 
-/// The Debian package, which is built once per test binary.
+/// The Debian package, which is built once per process. Under `tests/run`, all processes share one build.
 pub fn package() -> &'static Path {
     static PACKAGE: OnceLock<PathBuf> = OnceLock::new();
     PACKAGE.get_or_init(|| {
