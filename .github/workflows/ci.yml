@@ -9,6 +9,23 @@ permissions:
   contents: read
 
 jobs:
+  # A job of its own, so that a lint error neither delays the tests nor hides their results.
+  lint:
+    runs-on: ubuntu-latest
+    # The findings of shellcheck depend on its version.
+    container: debian:bookworm
+    timeout-minutes: 30
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@1.95
+        with:
+          components: rustfmt, clippy
+      - uses: Swatinem/rust-cache@v2
+      # The checkout belongs to another user than the container's, and git lists the scripts to check.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: tests/run lint
+
   # All tests, beside the real Serf and the other programs that Fyrd works with, in Debian's versions.
   linux:
     runs-on: ubuntu-latest
@@ -25,12 +42,10 @@ jobs:
           # The upgrade test compiles the last release.
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@1.95
-        with:
-          components: rustfmt, clippy
       - uses: Swatinem/rust-cache@v2
       # The checkout belongs to another user than the container's, and the tests ask git for files and commits.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+      - run: .ci/run --no-lint
 
   # Hosts with released versions, which are compiled from the history.
   upgrade:

@@ -89,7 +89,7 @@ pub enum DefaultValue {
     Profile(&'static str),
 }
 
-/// The values for the fields that a row of [`TABLE`] does not set.
+/// The values for the fields that a row of [`TABLE`](super::TABLE) does not set.
 pub(super) const ENTRY_DEFAULTS: Entry = Entry {
     key: "",
     flag: "",
