@@ -52,10 +52,11 @@ pub(super) async fn rotate(
     };
     if let Err(stop) = result {
         let mut remedy = Remedy::Remove;
-        if matches!(stop, RotationError::Unconfirmed { .. }) {
+        if let RotationError::Unconfirmed { is_refused, .. } = stop {
             remedy = choose_remedy(client, options).await;
+            let advises_removal = !is_refused && remedy != Remedy::Recover;
             // A host does not know of its lock-out before it has dialled a member, or if most hosts share it.
-            if remedy != Remedy::Recover && options.new.is_some() && resume_command.is_none() {
+            if advises_removal && options.new.is_some() && resume_command.is_none() {
                 terminal.help(MISSED_ROTATION_ADVICE);
             }
         }
