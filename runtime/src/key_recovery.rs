@@ -13,6 +13,7 @@ use tracing::info;
 
 use crate::driver::{Handle, LocalKey, Node, Stopped};
 use crate::host_keys::HostKeys;
+use crate::members::list_trust::has_synced_with_live_peer;
 
 /// How long the joined host may take to refute its failure, and the interval at which that is checked.
 const REFUTATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -158,8 +159,7 @@ async fn join(driver: &Handle, host: SocketAddr) -> Result<String, RecoveryError
 }
 
 fn has_live_peer(node: &Node) -> bool {
-    let stats = node.stats();
-    stats.members.saturating_sub(stats.failed + stats.left) > 1
+    has_synced_with_live_peer(&node.stats())
 }
 
 fn describe_counts(report: &KeyProbeReport) -> String {

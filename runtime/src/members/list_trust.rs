@@ -257,7 +257,7 @@ fn key_state(node: &Node) -> Option<(State, Reason)> {
 
 /// True if a push/pull has completed, and another member is live. Gossip alone may have delivered only part of the
 /// list. Members that had failed or left in the last run are listed from the start, and do not count.
-fn has_synced_with_live_peer(stats: &Stats) -> bool {
+pub(crate) fn has_synced_with_live_peer(stats: &Stats) -> bool {
     stats.has_merged && stats.members.saturating_sub(stats.failed + stats.left) > 1
 }
 
