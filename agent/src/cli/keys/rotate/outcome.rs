@@ -84,13 +84,13 @@ impl RotationError {
                 terminal.line(table::columns(&rows));
                 let program = terminal.program();
                 let ping = if has_silent_member { PING_ADVICE } else { "" };
-                let advice = if remedy == Remedy::Recover {
+                let advice = if refused {
+                    "Fix the errors above".to_owned()
+                } else if remedy == Remedy::Recover {
                     format!(
                         "Other members refuse this host's key. {OTHER_KEY_ADVICE}.\n\
                          If this host has the current key, bring the members above back"
                     )
-                } else if refused {
-                    "Fix the errors above".to_owned()
                 } else {
                     format!(
                         "Bring these members back, or remove them ('{program} force-leave NAME', or \

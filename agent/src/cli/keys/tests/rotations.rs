@@ -190,6 +190,24 @@ fn rotation_that_stops_while_listing_keys_reports_that_nothing_was_changed() {
 }
 
 #[test]
+fn a_refused_key_changes_only_the_advice_about_missing_members() {
+    for (cause, advice) in [
+        (StopCause::Timeout, "'fyrd keys recover'"),
+        (StopCause::Refused, "Fix the errors above"),
+    ] {
+        let mut agent = rotation_leader(&[K1]);
+        agent.set_stat(stats::KEY_REFUSED_BY, "d");
+        agent.rotation_responses[0] = stopped(cause);
+
+        let error = agent.run("rotate").stderr;
+        assert!(
+            error.contains(advice) && !error.contains("force-leave"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn stopped_rotation_reports_which_keys_the_members_have_and_use() {
     use RotationPrimary::{Mixed, New, Restored, Unchanged};
     use RotationStage::{Install, Remove, Use};
