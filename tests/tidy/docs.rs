@@ -27,13 +27,14 @@ const PLACES: [&str; 15] = [
 const SOURCES: [&str; 6] = ["rs", "toml", "py", "sh", "md", "txt"];
 
 /// The pages and headings in docs/ that released binaries, packages and manifests name.
-const RELEASED: [&str; 19] = [
+const RELEASED: [&str; 20] = [
     "README.md",
     "compatibility.md",
     "configuration.md",
     "handlers.md",
     "key-recovery.md#switch-to-a-keyring-file",
     "keys.md#encrypt-an-existing-cluster",
+    "keys.md#rotation-problems",
     "keys.md#the-stored-keyring",
     "library.md",
     "monitoring.md",
