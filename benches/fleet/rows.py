@@ -16,6 +16,8 @@ from .rpc import COLLECTOR, Caller, Listener, packed
 BURST = 300
 # Gossip has missed an event that has not arrived by then. Only a later push/pull can bring it.
 BURST_S = 30.0
+# The probe interval of `wan`, which is a multiple of that of `lan`.
+PROBE_INTERVAL_S = 5.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -240,6 +242,9 @@ def leave(contenders: Contenders, plan: Plan) -> None:
 
 def silenced(contenders: Contenders, plan: Plan, key: str, silence: Callable[[Agent], None], unseen: bool) -> None:
     """Silences one agent of each cluster at the same moment. Measures how many agents report its failure, and when."""
+    # The previous step can end with a probe, so without a pause, each failure would hit the same point of the interval.
+    time.sleep(random.uniform(0, PROBE_INTERVAL_S))
+
     victims = [contender.observers()[-1] for contender in contenders]
     starts = []
     for contender, victim in zip(contenders, victims):
