@@ -27,11 +27,13 @@ const PLACES: [&str; 15] = [
 const SOURCES: [&str; 6] = ["rs", "toml", "py", "sh", "md", "txt"];
 
 /// The pages and headings in docs/ that released binaries, packages and manifests name.
-const RELEASED: [&str; 20] = [
+const RELEASED: [&str; 25] = [
     "README.md",
     "compatibility.md",
     "configuration.md",
     "handlers.md",
+    "handlers.md#dropped-runs",
+    "key-recovery.md#restart-with-the-key",
     "key-recovery.md#switch-to-a-keyring-file",
     "keys.md#encrypt-an-existing-cluster",
     "keys.md#rotation-problems",
@@ -41,10 +43,13 @@ const RELEASED: [&str; 20] = [
     "moving-from-serf.md#check-your-handlers",
     "moving-from-serf.md#dependent-units",
     "moving-from-serf.md#without-systemd",
+    "operations.md#containers-and-kubernetes",
     "operations.md#handler-permissions",
     "security.md",
+    "security.md#file-permissions",
     "systems.md#freebsd",
     "systems.md#macos",
+    "templates.md#file-permissions",
     "tuning.md#sizing",
     "upgrading.md#agents-started-from-powershell",
     "windows.md#permissions",

@@ -65,7 +65,7 @@ pub(super) async fn switch_if_rotation_missed(
 
     terminal.line(format!("==> {}", USE_MESSAGES.success));
     terminal.help(
-        "This host still accepts the old key. Once it has rejoined, remove that with 'fyrd keys remove'.\n",
+        "This host still accepts the old key. Once it has rejoined, remove that with 'fyrd keys remove FINGERPRINT'.\n",
     );
     Ok(true)
 }
