@@ -604,8 +604,8 @@ impl Host {
     }
 
     fn pass_store_notifications(&mut self, net: &Net) {
-        for news in self.store.take_notifications() {
-            self.handle_input(net, Input::Store(news));
+        for status in self.store.take_notifications() {
+            self.handle_input(net, Input::Store(status));
         }
     }
 

@@ -56,8 +56,8 @@ impl Builder {
         self
     }
 
-    /// Encrypts all messages with the keys in this file, and saves changes of the keys there. The file is a JSON list
-    /// of keys, as for `fyrd agent -keyring-file`. The agent encrypts with the first key.
+    /// Encrypts all messages with the keys in this file, and saves changes of the keys there. The file has one key
+    /// per line, or a JSON list, as for `fyrd agent -keyring-file`. The agent encrypts with the first key.
     pub fn keyring_file(mut self, path: impl Into<PathBuf>) -> Builder {
         self.0.keyring_file = Some(path.into());
         self

@@ -133,7 +133,7 @@ impl Image {
         codec::decode_runs(entries.map(|((_, key), part)| (&**key, &**part)))
     }
 
-    /// Sets the clocks of `memory`. Each clock must be above all Lamport times in the entries.
+    /// Sets the clocks of `persisted`. Each clock must be above all Lamport times in the entries.
     fn restore_clocks(&self, persisted: &mut PersistedState) {
         // Ignore times above the protocol's maximum, which can only come from damage.
         let above = |clock: u64, times: &mut dyn Iterator<Item = u64>| {

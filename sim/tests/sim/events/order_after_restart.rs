@@ -9,7 +9,7 @@ use fyrd_sim::check::{InOrder, Watch};
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, Tapped, World, WorldConfig};
 
-use crate::support::{key, secs, user_event};
+use crate::support::{delivered_names, key, secs, user_event};
 
 fn wan(seed: u64) -> World {
     World::new(WorldConfig {
@@ -52,7 +52,7 @@ fn join_without_replay(world: &mut World, host: HostId, seed: HostId) {
 
 /// The delivered events whose names begin with "v".
 fn versions(world: &World, host: HostId) -> Vec<String> {
-    let names = world.host(host).user_events().into_iter().map(|(name, _)| name);
+    let names = delivered_names(world, host).into_iter();
     names.filter(|name| name.starts_with('v')).collect()
 }
 
