@@ -1,4 +1,8 @@
-"""The `lan` scenario of benches/trouble: one busy sender, and short, overlapping faults on all other hosts."""
+"""The `lan` scenario of benches/trouble: one busy sender, and short, overlapping faults on all other hosts.
+
+A power cut can end a handler before it has recorded its start. That run counts as interrupted if the agent warns about it
+after the boot, and otherwise as missing. Serf has no such warning, which can add one missing event per power cut.
+"""
 import collections
 import functools
 import random
