@@ -65,7 +65,8 @@ pub(super) async fn switch_if_rotation_missed(
 
     terminal.line(format!("==> {}", USE_MESSAGES.success));
     terminal.help(
-        "This host still accepts the old key. Once it has rejoined, remove that with 'fyrd keys remove FINGERPRINT'.\n",
+        "This host still accepts the old key. Once it has rejoined, find that key's fingerprint with \
+         'fyrd keys list', and run 'fyrd keys remove OLD_FINGERPRINT'.\n",
     );
     Ok(true)
 }
