@@ -33,7 +33,7 @@ const RELEASED: [&str; 25] = [
     "configuration.md",
     "handlers.md",
     "handlers.md#dropped-runs",
-    "key-recovery.md#restart-with-the-key",
+    "key-recovery.md#older-agents-and-serf",
     "key-recovery.md#switch-to-a-keyring-file",
     "keys.md#encrypt-an-existing-cluster",
     "keys.md#rotation-problems",

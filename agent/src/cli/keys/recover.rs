@@ -69,7 +69,7 @@ const PROGRESS_TEXT: &str = "Trying the key on the known hosts";
 const EMPTY_INPUT_ADVICE: &str =
     "pipe in the key that 'fyrd keys export' prints on a host that took part in the rotation";
 
-const OLD_AGENT_ERROR: &str = "the running agent does not support this command. With Fyrd 0.1.17, a snapshot and \
-    -rejoin, pipe the key to 'fyrd keys install -here', then run 'fyrd keys use -here' and \
-    'fyrd keys remove -here'. Otherwise, and with Serf, configure the key and restart the agent, as described in \
-    docs/key-recovery.md#restart-with-the-key";
+const OLD_AGENT_ERROR: &str = "the running agent does not support this command. If it is Fyrd 0.1.17, has a \
+    snapshot or a keyring file, and has kept running since before the key change, pipe the key to \
+    'fyrd keys install -here', then run 'fyrd keys use -here' and 'fyrd keys remove -here'. For other cases, \
+    including Serf, see docs/key-recovery.md#older-agents-and-serf";
