@@ -228,9 +228,8 @@ impl Serf {
     }
 }
 
+#[doc(hidden)]
 impl Node {
-    // On the block, this attribute makes cargo-semver-checks report the method as removed.
-    #[doc(hidden)]
     pub fn acquaint(&mut self, now: Time, cluster: &PreformedCluster) {
         self.preform(now, cluster);
     }
