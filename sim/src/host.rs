@@ -493,7 +493,7 @@ impl Host {
         self.trace_thresholds(net);
 
         let deadline = self.endpoint.as_ref().and_then(Endpoint::next_deadline);
-        if let Some(deadline) = deadline.map(|deadline| deadline - self.clock_ahead)
+        if let Some(deadline) = deadline.map(|deadline| net.timer_expiry(deadline - self.clock_ahead))
             && self.wake_at.is_none_or(|wake_at| deadline < wake_at)
         {
             // If the deadline has passed already, the wake-up comes at once.

@@ -99,6 +99,12 @@ impl World {
         self.net.links.set_map(link::Map::regions(self.sites));
     }
 
+    /// Makes the timers of all nodes fire late, by a random time of up to `max`. By default they are exact. Those of
+    /// Windows are up to 16 ms late.
+    pub fn set_timer_lag(&mut self, max: Duration) {
+        self.net.max_timer_lag = max;
+    }
+
     /// The present time in the world.
     pub fn now(&self) -> Time {
         self.net.now

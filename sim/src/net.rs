@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
 
 use super::event::{Arrival, Departure, QueuedEvent};
 use super::link::Links;
@@ -68,6 +68,8 @@ pub struct Net {
     pub links: Links,
     pub(super) now: Time,
     pub(super) event_queue: Deadlines<QueuedEvent>,
+    /// The longest time by which a node's timer fires late.
+    pub(super) max_timer_lag: Duration,
     pub(super) rng: Xoshiro256PlusPlus,
     pub(super) trace: Trace,
     /// The interned names, addresses and tags of members, shared by all nodes.
@@ -95,6 +97,7 @@ impl Net {
             links: Links::new(config.link),
             now: Time::ZERO + Duration::from_secs(1),
             event_queue: Deadlines::default(),
+            max_timer_lag: Duration::ZERO,
             rng: Xoshiro256PlusPlus::seed_from_u64(config.seed),
             trace: Trace::default(),
             pool: FactsPool::shared(),
@@ -119,6 +122,16 @@ impl Net {
             name: name.to_owned(),
             addr,
         });
+    }
+
+    /// The time at which a timer with this deadline fires. A host asks again after each input, so the lag depends only
+    /// on the deadline.
+    pub(super) fn timer_expiry(&self, deadline: Time) -> Time {
+        if self.max_timer_lag.is_zero() {
+            return deadline;
+        }
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(deadline.as_nanos());
+        deadline + rng.random_range(Duration::ZERO..=self.max_timer_lag)
     }
 
     pub(super) fn addr(&self, id: HostId) -> SocketAddr {
