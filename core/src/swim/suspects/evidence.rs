@@ -539,7 +539,8 @@ impl Suspects {
                 as failed yet");
             return false;
         }
-        if cx.now.since(last) >= profile.evidence_pause / 2 {
+        // A refusal is recorded only after the wait for the suspect's ack, so it is that old at once.
+        if cx.now.since(last) >= cx.ack_timeout(&record.facts) + profile.evidence_pause / 2 {
             self.start_check(cx, members, id);
             self.ping_controls(cx, members, id);
             return false;

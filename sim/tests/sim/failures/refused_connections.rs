@@ -248,6 +248,127 @@ fn a_process_restarted_in_place_within_two_seconds_never_fails() {
     }
 }
 
+/// Before a round trip is measured, a check waits the whole `late_ack_max` for the suspect's ack.
+#[test]
+fn late_timers_do_not_delay_the_detection_of_an_agent_killed_right_after_its_join() {
+    for seed in 1..=20 {
+        let mut config = WorldConfig::new(seed);
+        config.profile = Profile::builtin("wan").expect("a profile");
+        let mut world = World::new(config);
+        world.set_timer_lag(millis(16));
+        let hosts = world.cluster(2);
+
+        world.crash(hosts[1]);
+
+        let has_failed = |world: &World| world.all_see(&hosts[..1], hosts[1], MemberStatus::Failed);
+        assert!(world.run_until(secs(12), has_failed), "seed {seed}");
+    }
+}
+
+/// The values of `late_ack_max` with which a check waits for seconds. Zero stands for the probe timeout.
+const LONG_ACK_WAITS: [Duration; 2] = [Duration::from_millis(2900), Duration::ZERO];
+
+/// A `wan` cluster with late timers, whose last host is behind a link with round trips of 1.5 s. Returns that host, and
+/// the others.
+fn slow_link(seed: u64, count: usize, late_ack_max: Duration) -> (World, HostId, Vec<HostId>) {
+    let mut config = WorldConfig::new(seed);
+    config.profile = Profile::builtin("wan").expect("a profile");
+    config.profile.late_ack_max = late_ack_max;
+    let mut world = World::new(config);
+    world.set_timer_lag(millis(16));
+    let mut near = world.cluster(count);
+    let far = near.pop().expect("a host");
+    for &host in &near {
+        world.net.links.set(host, far, Link::steady(millis(750)));
+    }
+    world.run_for(secs(120));
+    (world, far, near)
+}
+
+/// Makes a host refuse connections after one round trip. The port of a crashed node alone takes two in the simulator.
+fn refuse_all(world: &mut World, host: HostId, others: &[HostId]) {
+    for &other in others {
+        world.net.links.refuse(other, host);
+    }
+}
+
+#[test]
+fn a_long_wait_for_acks_does_not_prevent_the_early_detection_of_a_killed_agent() {
+    for late_ack_max in LONG_ACK_WAITS {
+        for seed in 1..=8 {
+            let (mut world, far, near) = slow_link(seed, 4, late_ack_max);
+
+            world.crash(far);
+            refuse_all(&mut world, far, &near);
+
+            // A suspicion lasts at least 30 s.
+            let has_failed = |world: &World| world.all_see(&near, far, MemberStatus::Failed);
+            assert!(
+                world.run_until(secs(25), has_failed),
+                "{late_ack_max:?}, seed {seed}"
+            );
+        }
+    }
+}
+
+/// Just under `evidence_pause`.
+const SHORT_REFUSAL: Duration = Duration::from_millis(1950);
+
+/// Calls `interrupt` with each of many lengths of silence, which brings the refusals to each step of a probe or check.
+fn assert_nobody_fails(interrupt: impl Fn(&mut World, HostId, &[HostId], Duration)) {
+    for late_ack_max in LONG_ACK_WAITS.into_iter().chain([secs(1)]) {
+        for count in [2, 4] {
+            let (mut world, far, near) = slow_link(1, count, late_ack_max);
+            for silence in (0..10_000).step_by(500).map(millis) {
+                interrupt(&mut world, far, &near, silence);
+                world.run_for(secs(60));
+            }
+
+            let hosts = Vec::from_iter(world.hosts());
+            assert_eq!(
+                false_positives(&world, &hosts),
+                0,
+                "{late_ack_max:?}, {count} hosts"
+            );
+        }
+    }
+}
+
+/// The agent hangs before and after the restart, so that no sign of life hides a wrong verdict.
+#[test]
+fn a_restart_within_two_seconds_fails_nobody_on_a_slow_link() {
+    assert_nobody_fails(|world, far, near, silence| {
+        world.freeze(far);
+        world.run_for(silence);
+
+        world.crash(far);
+        world.run_for(SHORT_REFUSAL);
+        world.start(far);
+
+        world.freeze(far);
+        world.run_for(secs(8));
+        world.thaw(far);
+        world.join_without_replay(far, near[0]);
+    });
+}
+
+/// The firewall drops all packets before and after that, so that no sign of life hides a wrong verdict.
+#[test]
+fn a_firewall_that_rejects_for_under_two_seconds_fails_nobody_on_a_slow_link() {
+    assert_nobody_fails(|world, far, near, silence| {
+        world.net.links.partition(&[far], near);
+        world.run_for(silence);
+
+        refuse_all(world, far, near);
+        world.run_for(SHORT_REFUSAL);
+        world.net.links.heal();
+
+        world.net.links.partition(&[far], near);
+        world.run_for(secs(8));
+        world.net.links.heal();
+    });
+}
+
 #[test]
 fn a_host_that_refuses_one_sender_while_others_reach_it_never_fails() {
     for (profile, count) in [("lan", 3), ("lan", 12), ("wan", 8)] {

@@ -198,6 +198,26 @@ fn a_suspect_fails_only_if_two_refused_connections_are_far_enough_apart() {
 }
 
 #[test]
+fn a_refused_connection_counts_until_half_a_pause_after_the_wait_for_the_ack() {
+    let ack_timeout = Duration::from_secs(3);
+    let limit = ack_timeout + PAUSE / 2;
+    for (age, fails_early) in [(limit - Duration::from_millis(1), true), (limit, false)] {
+        let mut fixture = Fixture::after_one_refusal();
+        fixture.env.shared.config.profile.late_ack_max = ack_timeout;
+        fixture.env.shared.config.profile.late_ack_min = ack_timeout;
+        fixture.evidence().add_witness("d");
+        fixture.evidence().note_refusal(T0 + PAUSE);
+
+        let Liveness { suspects, view, .. } = &mut fixture.liveness;
+        let cx = &mut fixture.env.at(T0 + PAUSE + age);
+        let is_enough = suspects.evaluate(cx, &view.members, fixture.suspect);
+
+        assert_eq!(is_enough, fails_early, "{age:?}");
+        assert_eq!(fixture.evidence().check.is_some(), !fails_early, "{age:?}");
+    }
+}
+
+#[test]
 fn a_nack_can_complete_the_evidence_against_a_suspect() {
     for has_nack in [false, true] {
         let mut fixture = Fixture::after_one_refusal();
