@@ -84,11 +84,11 @@ impl Detector {
     /// Handles the end of a push/pull that has announced this node's move. `answer` is the peer, and its
     /// member list from before the move.
     pub(super) fn end_move_notice(&mut self, cx: &mut Context<'_>, answer: Option<(&Facts, &PushPull<'_>)>) {
+        let view = &mut self.liveness.view;
         if let Some((peer, _)) = answer {
-            self.move_notices.note_confirmed(peer);
+            self.move_notices.note_confirmed(&view.members, &peer.name);
         }
 
-        let view = &mut self.liveness.view;
         if let Some((peer, list)) = answer
             && let Some((listed, incarnation, state)) = own_entry_at_other_address(cx, list)
             && state == State::Dead.code()

@@ -14,7 +14,7 @@
 //! Serf ignores the leave of a member that it lists as failed. If its reply shows that, a second push/pull
 //! first revives this node at the old address.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,9 +68,10 @@ pub struct MoveNotices {
     /// the push/pull, too. Once members have known such an address, this stays true for all later moves, even
     /// if the address vanishes.
     old_addr_answers: bool,
-    /// While an old address answers: the members that have confirmed the move or received the push/pull.
-    /// `None` if no member has known such an address.
-    confirmed: Option<BTreeSet<Arc<str>>>,
+    /// While an old address answers: the members that have confirmed the move or received the push/pull, each with
+    /// its incarnation, because after a restart it may learn the old address again. `None` if no member has known such
+    /// an address.
+    confirmed: Option<BTreeMap<Arc<str>, u32>>,
 }
 
 impl MoveNotices {
@@ -121,11 +122,11 @@ impl MoveNotices {
         if let Some(confirmed) = &mut self.confirmed
             && self.open.is_empty()
             && self.running_push_pulls == 0
-            && !confirmed.contains(name)
             && !cx.is_me(name)
             && let Some(record) = members.by_name(name)
+            && confirmed.get(name) != Some(&record.incarnation)
         {
-            confirmed.retain(|name| members.find(name).is_some());
+            confirmed.retain(|name, _| members.find(name).is_some());
             self.add(cx, members, Arc::clone(&record.facts));
         }
     }
@@ -152,7 +153,7 @@ impl MoveNotices {
     pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, may_have_serf: bool) {
         self.open.clear();
         self.awaiting_push_pull.clear();
-        self.confirmed = self.old_addr_answers.then(BTreeSet::new);
+        self.confirmed = self.old_addr_answers.then(BTreeMap::new);
         self.sends_pings = self.old_addr_answers || may_have_serf;
         self.deadline = cx.now + MOVE_TIMEOUT;
         let others = members
@@ -235,7 +236,7 @@ impl MoveNotices {
             return;
         };
         if lists_new {
-            self.note_confirmed(&notice.facts);
+            self.note_confirmed(members, &notice.facts.name);
         } else {
             self.awaiting_push_pull.push(notice.facts);
             self.start_push_pulls(cx, members);
@@ -244,9 +245,11 @@ impl MoveNotices {
 
     /// Records that a member lists the new address. Any other member is notified again when it next pings
     /// this node.
-    pub(crate) fn note_confirmed(&mut self, member: &Facts) {
-        if let Some(confirmed) = &mut self.confirmed {
-            confirmed.insert(Arc::clone(&member.name));
+    pub(crate) fn note_confirmed(&mut self, members: &Members, name: &str) {
+        if let Some(confirmed) = &mut self.confirmed
+            && let Some(record) = members.by_name(name)
+        {
+            confirmed.insert(Arc::clone(&record.facts.name), record.incarnation);
         }
     }
 

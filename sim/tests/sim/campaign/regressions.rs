@@ -4,6 +4,7 @@
 mod lost_contact;
 mod query_paths;
 mod restored_chains;
+mod stale_peers;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -15,7 +15,7 @@ use super::watch::monitor_interval;
 use super::{AddressPolicy, AddressSelector, CheckGoal, State};
 use crate::swim::Context;
 use crate::swim::detector::Detector;
-use crate::swim::members::State as MemberState;
+use crate::swim::members::{Record, State as MemberState};
 use crate::swim::path::guest::AnnouncedAddr;
 use crate::time::Time;
 use crate::wire::{GATEWAY, GUEST, has_tag};
@@ -83,10 +83,16 @@ impl AddressSelector {
             return;
         }
 
+        // A stale message can revive a dead member, and a test through it would fail and delay the next one.
+        let is_unconfirmed = |record: &Record| {
+            let id = detector.members().find(&record.facts.name);
+            id.is_some_and(|id| detector.liveness.returns.awaits(id))
+        };
         let mut sample = |count, fits: &dyn Fn(&[u8]) -> bool| -> Vec<SocketAddr> {
             let members = detector.members().iter();
-            let live =
-                members.filter(|record| record.state == MemberState::Alive && fits(&record.facts.meta));
+            let live = members.filter(|record| {
+                record.state == MemberState::Alive && fits(&record.facts.meta) && !is_unconfirmed(record)
+            });
             let others = live.map(|record| record.facts.socket()).filter(|addr| {
                 let is_other_family = first.is_some_and(|(first, _)| first.ip().is_ipv4() != addr.is_ipv4());
                 !is_other_family && *addr != cx.config.facts.socket()
