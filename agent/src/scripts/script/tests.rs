@@ -273,6 +273,8 @@ async fn background_process_keeps_running_after_its_script_finishes() {
     assert!(ended.unwrap().success());
 }
 
+/// Other systems reap the script as it exits, and then send its group no more signals.
+#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "current_thread")]
 async fn background_processes_of_a_periodic_script_are_killed() {
     let script = Script {
