@@ -59,8 +59,10 @@ all=(--locked --target "$target" -p fyrd -p fyrd-agent -p fyrd-runtime -p fyrd-k
 [ "${1:-}" != build ] || exit 0
 
 [ -d "$prefix" ] || make_prefix
-# The skipped tests only compute, as on Linux, and take half a minute each in this unoptimised build.
-timeout 400 "${cargo[@]}" test "${all[@]}" --no-fail-fast -- \
+# The ignored tests include those that change the machine, which here is only the prefix. The first skipped test needs Serf.
+# The others only compute, as on Linux, and take half a minute each in this unoptimised build.
+timeout 400 "${cargo[@]}" test "${all[@]}" --no-fail-fast -- --include-ignored \
+    --skip serfs_cli_works_against_this_server \
     --skip stream_messages_round_trip_up_to_the_size_limit \
     --skip endless_templates_are_stopped \
     --skip encoded_requests_are_decoded_unchanged

@@ -77,7 +77,14 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "wine"]
     fn an_event_source_can_be_registered_used_and_removed() {
+        // Wine maps the Unix root to drive Z.
+        assert!(
+            std::path::Path::new(r"Z:\proc\self").exists(),
+            "this test runs only under Wine, because it would delete the event source of an installed service"
+        );
+
         register().unwrap();
         let key = format!("{SOURCES_REGISTRY_KEY}\\{SOURCE}");
         let file = HKEY::LOCAL_MACHINE.RegGetValue(
