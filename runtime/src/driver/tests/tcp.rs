@@ -130,7 +130,10 @@ async fn bad_streams_are_answered_or_closed_as_serf_does() {
         b"\xf4\x03lab\x00\x80",
         &long,
     ] {
-        assert_eq!(send(plain.addr, garbage).await, b"", "{:x?}", garbage.get(..4));
+        let mut stream = TcpStream::connect(plain.addr).await.unwrap();
+        // The agent resets the connection, which fails a write that exceeds the send buffer.
+        let _ = stream.write_all(garbage).await;
+        assert_eq!(read_to_end(&mut stream).await, b"", "{:x?}", garbage.get(..4));
     }
 
     let empty_plaintext = Keyring::new(KEY.parse().unwrap())
