@@ -67,13 +67,12 @@ impl Port {
         // The wildcard address collides with a user of the port on any address.
         let free = |address: IpAddr| {
             let socket = SocketAddr::new(address, number);
-            let bound = TcpListener::bind(socket)
-                .map(drop)
-                .and(UdpSocket::bind(socket).map(drop));
-            // Without IPv6, nothing can be using the IPv6 port.
-            bound
-                .err()
-                .is_none_or(|error| error.kind() == ErrorKind::AddrNotAvailable)
+            let errors = [TcpListener::bind(socket).err(), UdpSocket::bind(socket).err()];
+            // A host without IPv6 reports other errors, and nothing can be using its IPv6 port.
+            errors
+                .iter()
+                .flatten()
+                .all(|error| error.kind() != ErrorKind::AddrInUse)
         };
         if !free(Ipv4Addr::UNSPECIFIED.into()) || !free(Ipv6Addr::LOCALHOST.into()) {
             return None;

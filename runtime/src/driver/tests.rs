@@ -1,5 +1,6 @@
 //! Tests of the driver's loop, with a real node, real sockets, and peers that may misbehave.
 
+mod ipv6;
 mod tcp;
 mod tunnels;
 mod udp;
