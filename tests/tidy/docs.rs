@@ -183,7 +183,43 @@ fn links_through_symlinks_are_noticed() {
 fn passes_symlink(from: &Path, target: &str) -> bool {
     let file = target.split('#').next().unwrap_or_default();
     let path = resolve(&from.with_file_name(file)).unwrap_or_default();
-    path.ancestors().any(|part| top().join(part).is_symlink())
+    follow_symlinks(top(), &path) != top().join(path)
+}
+
+#[test]
+fn symlinks_are_followed_even_if_git_checked_them_out_as_files() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let top = directory.path();
+    fs::create_dir(top.join("real")).expect("a directory");
+    std::os::unix::fs::symlink("real", top.join("link")).expect("a symlink");
+    for (name, content) in [("placeholder", "real"), ("text", "no path"), ("empty", "")] {
+        fs::write(top.join(name), content).expect("a file");
+    }
+
+    for (path, expected) in [
+        ("link/a", "real/a"),
+        ("placeholder/a", "real/a"),
+        ("text", "text"),
+        ("empty", "empty"),
+    ] {
+        assert_eq!(follow_symlinks(top, Path::new(path)), top.join(expected));
+    }
+}
+
+/// Where a path below `top` leads. Git for Windows checks out a symlink as a file that contains its target.
+fn follow_symlinks(top: &Path, path: &Path) -> PathBuf {
+    let mut followed = top.to_owned();
+    for part in path {
+        followed.push(part);
+        let target = fs::read_link(&followed).or_else(|_| fs::read_to_string(&followed).map(PathBuf::from));
+        if let Ok(target) = target
+            && !target.as_os_str().is_empty()
+            && followed.with_file_name(&target).exists()
+        {
+            followed.set_file_name(target);
+        }
+    }
+    followed
 }
 
 /// The headings of all documents that were asked for so far.
@@ -205,10 +241,11 @@ impl Documents {
         let Some(path) = resolve(&path) else {
             return Some("outside of the repository".to_string());
         };
+        let path = follow_symlinks(top(), &path);
         let Some(anchor) = anchor else {
-            return (!top().join(&path).exists()).then(|| "no such file".to_string());
+            return (!path.exists()).then(|| "no such file".to_string());
         };
-        if !top().join(&path).is_file() {
+        if !path.is_file() {
             return Some("no such file".to_string());
         }
         let headings = self
