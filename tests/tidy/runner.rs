@@ -1,8 +1,10 @@
-//! What `tests/run` says at its end.
+//! What `tests/run` and `.ci/run` execute, and what they say at their end.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
+
+use super::files::read;
 
 /// A copy of `tests/run` in an empty repository, where tests put programs of their own.
 struct Sandbox {
@@ -70,11 +72,22 @@ impl Sandbox {
         self.write("program", &program);
     }
 
+    /// Copies these scripts from the repository.
+    fn copy(&self, scripts: &[&str]) {
+        for script in scripts {
+            self.write(script, &read(script.as_ref()));
+        }
+    }
+
     /// The output of `tests/run` with these arguments, and whether it succeeds.
     fn run(&self, arguments: &str) -> (String, bool) {
+        self.run_script("tests/run", arguments)
+    }
+
+    fn run_script(&self, script: &str, arguments: &str) -> (String, bool) {
         let path = std::env::var("PATH").unwrap_or_default();
         let output = Command::new("bash")
-            .arg(self.directory.path().join("tests/run"))
+            .arg(self.directory.path().join(script))
             .args(arguments.split(' '))
             .env("CI", self.is_ci.to_string())
             .env("TMPDIR", self.directory.path())
@@ -343,4 +356,115 @@ fn headings_continue_the_elapsed_time_of_the_caller() {
     // The sandbox starts at 100 minutes.
     let is_timed = |line: &&str| line.starts_with("[10") && line.contains("] === ");
     assert_eq!(said.lines().filter(is_timed).count(), 3, "{said}");
+}
+
+/// A sandbox for the kind `other-unix`. Its git lists the Rust files at the top, and one that is deleted.
+fn other_unix_sandbox() -> Sandbox {
+    let sandbox = Sandbox::new("");
+    sandbox.copy(&["tests/other_unix.sh", "tests/support/reuse_dependencies.sh"]);
+    sandbox.write("git", "#!/bin/sh\nprintf '%s\\0' *.rs deleted.rs\n");
+    sandbox.write("linux.rs", LINUX_ONLY);
+    sandbox
+}
+
+const LINUX_ONLY: &str = "#[cfg(target_os = \"linux\")]\n";
+
+#[test]
+fn other_unix_disables_linux_code_only_in_a_copy_and_fails_with_its_tests() {
+    let sandbox = other_unix_sandbox();
+    sandbox.write("cargo", "#!/bin/sh\ncat linux.rs; exit 101\n");
+
+    let (said, succeeds) = sandbox.run("other-unix");
+
+    assert!(!succeeds && said.contains("target_os = \"none\""), "{said}");
+    let original = fs::read_to_string(sandbox.directory.path().join("linux.rs"));
+    assert_eq!(original.expect("the original"), LINUX_ONLY);
+}
+
+#[test]
+fn other_unix_recompiles_only_edited_files() {
+    let sandbox = other_unix_sandbox();
+    for file in ["edited.rs", "removed.rs", "same.rs"] {
+        sandbox.write(file, "");
+    }
+    // Ages the copy, so that the test does not depend on the resolution of file times.
+    sandbox.write("cargo", "#!/bin/sh\ntouch -t 200001010000 *.rs\n");
+    let (said, succeeds) = sandbox.run("other-unix");
+    assert!(succeeds, "{said}");
+
+    sandbox.write("edited.rs", "edited");
+    fs::remove_file(sandbox.directory.path().join("removed.rs")).expect("a file");
+    sandbox.write("cargo", "#!/bin/sh\necho *.rs; find . -name '*.rs' -mtime -1\n");
+    let (said, _) = sandbox.run_script("tests/other_unix.sh", "--no-run");
+
+    assert_eq!(said, "edited.rs linux.rs same.rs\n./edited.rs\n");
+}
+
+#[test]
+fn other_unix_reuses_compiled_dependencies_but_no_crate_of_the_workspace() {
+    let sandbox = other_unix_sandbox();
+    for file in [
+        ".fingerprint/fyrd-1/a",
+        "build/libc-1/a",
+        "deps/libfyrd-1.rlib",
+        "deps/librand-1.rlib",
+    ] {
+        sandbox.write(&format!("target/debug/{file}"), "");
+    }
+    sandbox.write(
+        "cargo",
+        "#!/bin/sh\ncd \"$CARGO_TARGET_DIR\" && find debug -type f | sort\n",
+    );
+
+    let (said, _) = sandbox.run_script("tests/other_unix.sh", "--no-run");
+
+    assert_eq!(said, "debug/build/libc-1/a\ndebug/deps/librand-1.rlib\n");
+}
+
+/// A sandbox for `.ci/run`, without namespaces. Its cargo runs this script for the IPv6 tests.
+fn ci_sandbox(ipv6_tests: &str) -> Sandbox {
+    let sandbox = Sandbox::new("");
+    sandbox.copy(&[".ci/run", ".ci/without-ipv6"]);
+    sandbox.write("tests/run", "#!/bin/sh\n");
+    sandbox.write("rustc", "#!/bin/sh\n");
+    sandbox.write("unshare", "#!/bin/sh\nexit 1\n");
+    let cargo = format!(
+        r#"#!/bin/sh
+        case $FYRD_TEST_REQUIRE_IPV6:$* in
+            1:*) {ipv6_tests} ;;
+            *--no-fail-fast) echo "all tests on the ${{NETWORK:-host}} network" ;;
+        esac"#
+    );
+    sandbox.write("cargo", &cargo);
+    sandbox
+}
+
+#[test]
+fn ci_runs_cargo_test_once_in_a_namespace_or_else_on_the_host() {
+    let allowed = "shift; NETWORK=isolated exec \"$@\"";
+    for (unshare, ip, network) in [
+        (allowed, "true", "isolated"),
+        (allowed, "false", "host"),
+        ("false", "true", "host"),
+    ] {
+        let sandbox = ci_sandbox("echo 'test result: ok. 1 passed'");
+        sandbox.write("unshare", &format!("#!/bin/sh\n{unshare}\n"));
+        sandbox.write("ip", &format!("#!/bin/sh\n{ip}\n"));
+
+        let (said, succeeds) = sandbox.run_script(".ci/run", "--no-lint");
+
+        let expected = format!("all tests on the {network} network\ntest result: ok. 1 passed\n");
+        assert_eq!((said, succeeds), (expected, true));
+    }
+}
+
+#[test]
+fn ci_fails_if_an_ipv6_test_fails_or_none_runs() {
+    for ipv6_tests in [
+        "echo 'test result: ok. 0 passed'",
+        "echo 'test result: ok. 1 passed'; exit 101",
+    ] {
+        let (said, succeeds) = ci_sandbox(ipv6_tests).run_script(".ci/run", "--no-lint");
+        assert!(!succeeds && said.contains("test result"), "{said}");
+    }
 }
