@@ -1,7 +1,8 @@
 //! Diagnostic pings for `fyrd ping`: a small datagram, a full-size one and a ping over TCP, all with this
 //! cluster's key and label. If UDP gets an ack, a series of small datagrams measures the packet loss. If not,
 //! other members are asked to ping the target, and a ping without a source address shows whether this node's
-//! announced address is at fault.
+//! announced address is at fault. If all of that works, a padded ping over TCP tests full-size segments, which
+//! are larger than any datagram.
 //!
 //! They are ordinary SWIM pings, so Serf answers them. The failure detector never sees them, and they never
 //! cause a join: a ping to a *stranger*, a host that is not a live member, names neither side, and the gossip
@@ -16,7 +17,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::{Endpoint, PingError, PingId, PingReport, PingTarget, Route, TcpResult};
+use super::{Endpoint, Output, PingError, PingId, PingReport, PingTarget, Route, TcpResult};
 use crate::envelope::Received;
 use crate::msgpack::Writer;
 use crate::node::{Cause, Effect, ExchangeId, Failure};
@@ -50,6 +51,9 @@ const LATE_ACK_WINDOW: Duration = Duration::from_secs(300);
 /// received.
 const SMALL_PING_BYTES: usize = 96;
 
+/// The size of the padded TCP ping. It fills several segments, and is below the 8 KiB that Fyrd accepts for a ping.
+const PADDED_TCP_PING_BYTES: usize = 4000;
+
 // Diagnostic pings use sequence numbers and exchange ids from these values on. The failure detector counts
 // its own up from 1, so they do not collide.
 const MEMBER_SEQ_BASE: u32 = 0xe000_0000;
@@ -79,7 +83,16 @@ struct RunningPing {
     has_timed_out: bool,
     /// The datagrams that have not been acknowledged: sequence number, send time and kind.
     unacked: Vec<(u32, Time, ProbeKind)>,
-    has_tcp_result: bool,
+    tcp_stage: TcpStage,
+}
+
+/// The progress of the two pings over TCP. They run one after the other, so they share an exchange id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TcpStage {
+    SmallSent,
+    SmallEnded,
+    PaddedSent,
+    PaddedEnded,
 }
 
 #[derive(Debug)]
@@ -95,6 +108,30 @@ impl RunningPing {
     fn deadline(&self) -> Option<Time> {
         let is_answered = self.report.answered >= LOSS_SERIES_LEN && self.report.full_udp.is_some();
         (!is_answered && !self.has_timed_out).then_some(self.next_round)
+    }
+
+    /// True if the ping waits for neither a datagram nor a TCP exchange.
+    fn is_idle(&self) -> bool {
+        matches!(self.tcp_stage, TcpStage::SmallEnded | TcpStage::PaddedEnded) && self.deadline().is_none()
+    }
+
+    /// True if only the padded TCP ping is left. After any other fault, its timeout would say nothing about the MTU.
+    fn needs_padded_ping(&self) -> bool {
+        self.tcp_stage == TcpStage::SmallEnded
+            && matches!(self.report.tcp, TcpResult::Answered(_))
+            && self.report.full_udp.is_some()
+            && !self.report.has_packet_loss()
+    }
+
+    fn into_report(self) -> PingReport {
+        let udp = self.round_trip();
+        let mut report = self.report;
+        report.udp = udp;
+        if udp.is_some() {
+            report.through = None;
+            report.unreached = None;
+        }
+        report
     }
 
     /// The UDP round-trip time. If only the full-size datagram was acknowledged, its time is used.
@@ -149,18 +186,8 @@ impl Pings {
         is_stranger
     }
 
-    /// Removes and returns the next ping that has finished.
-    pub fn poll(&mut self) -> Option<(PingId, Box<PingReport>)> {
-        let has_ended = |_: &PingId, ping: &mut RunningPing| ping.has_tcp_result && ping.deadline().is_none();
-        let (id, ping) = self.running.extract_if(.., has_ended).next()?;
-        let udp = ping.round_trip();
-        let mut report = ping.report;
-        report.udp = udp;
-        if udp.is_some() {
-            report.through = None;
-            report.unreached = None;
-        }
-        Some((id, Box::new(report)))
+    fn take_idle(&mut self) -> Option<(PingId, RunningPing)> {
+        self.running.extract_if(.., |_, ping| ping.is_idle()).next()
     }
 
     /// Returns true if this exchange belongs to a diagnostic ping.
@@ -180,7 +207,7 @@ impl Pings {
 }
 
 impl Endpoint {
-    /// Starts a diagnostic ping. An [`Output::Pinged`](super::Output::Pinged) follows within a few seconds.
+    /// Starts a diagnostic ping. An [`Output::Pinged`] follows within a few seconds.
     ///
     /// # Errors
     /// Returns an error if the target is unknown or not a unicast address, or too many pings are running.
@@ -198,13 +225,7 @@ impl Endpoint {
         let mut plain = Vec::new();
         let own = self.node.own_facts();
         StreamMessage::Ping(ping_message(&own, &ping, MEMBER_SEQ_BASE)).encode(&mut plain);
-        self.send(Effect::Exchange {
-            id: ExchangeId(PING_EXCHANGE_BIT | id.0),
-            to: ping.report.to,
-            plain,
-            expect_reply: true,
-            timeout: TCP_TIMEOUT_MIN.max(self.node.profile().probe_timeout * TCP_PROBE_TIMEOUTS),
-        });
+        self.send_tcp_ping(id, ping.report.to, plain);
 
         self.pings.running.insert(id, ping);
         self.continue_pings(now);
@@ -258,6 +279,7 @@ impl Endpoint {
             unreached: None,
             sent: 0,
             answered: 0,
+            has_padded_tcp_stalled: false,
         };
         Ok(RunningPing {
             report,
@@ -267,7 +289,7 @@ impl Endpoint {
             round: 0,
             has_timed_out: false,
             unacked: Vec::new(),
-            has_tcp_result: false,
+            tcp_stage: TcpStage::SmallSent,
         })
     }
 
@@ -292,6 +314,22 @@ impl Endpoint {
                 _ => ping.has_timed_out = true,
             }
             self.pings.running.insert(id, ping);
+        }
+    }
+
+    /// Reports each ping that has all its results, unless its padded TCP ping is still to be sent.
+    pub(super) fn finish_idle_pings(&mut self) {
+        while let Some((id, mut ping)) = self.pings.take_idle() {
+            if ping.needs_padded_ping() {
+                let own = self.node.own_facts();
+                let message = ping_message(&own, &ping, MEMBER_SEQ_BASE);
+                self.send_tcp_ping(id, ping.report.to, encode_padded(&message, PADDED_TCP_PING_BYTES));
+                ping.tcp_stage = TcpStage::PaddedSent;
+                self.pings.running.insert(id, ping);
+            } else {
+                let report = Box::new(ping.into_report());
+                self.emit(Output::Pinged { id, report });
+            }
         }
     }
 
@@ -378,7 +416,17 @@ impl Endpoint {
         self.send(Effect::Send { to, plain, crc });
     }
 
-    /// Handles the result of the ping over TCP. Only the type of the reply is used.
+    fn send_tcp_ping(&mut self, id: PingId, to: SocketAddr, plain: Vec<u8>) {
+        self.send(Effect::Exchange {
+            id: ExchangeId(PING_EXCHANGE_BIT | id.0),
+            to,
+            plain,
+            expect_reply: true,
+            timeout: TCP_TIMEOUT_MIN.max(self.node.profile().probe_timeout * TCP_PROBE_TIMEOUTS),
+        });
+    }
+
+    /// Handles the result of a ping over TCP. Only the type of the reply is used.
     pub(super) fn finish_tcp_ping(
         &mut self,
         now: Time,
@@ -388,8 +436,15 @@ impl Endpoint {
         let Some(ping) = self.pings.running.get_mut(&PingId(id.0 & !PING_EXCHANGE_BIT)) else {
             return;
         };
+        if ping.tcp_stage == TcpStage::PaddedSent {
+            ping.tcp_stage = TcpStage::PaddedEnded;
+            // A handshake has only small packets, so a failure to connect says nothing about the MTU.
+            ping.report.has_padded_tcp_stalled = reply.is_err_and(|failure| failure.cause == Cause::Stalled);
+            return;
+        }
+
         let decrypt = |reply| self.envelope.unseal_stream(ping.report.to, reply);
-        ping.has_tcp_result = true;
+        ping.tcp_stage = TcpStage::SmallEnded;
         ping.report.tcp = match reply.and_then(|reply| Ok(reply.map(decrypt).transpose()?)) {
             Ok(Some(mut opened)) => match opened.message() {
                 Ok(StreamMessage::Ack(_)) => TcpResult::Answered(now.since(ping.tcp_started_at)),

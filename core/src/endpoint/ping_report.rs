@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use crate::node::Cause;
 
+/// The number of lost datagrams that is not reported, because every network loses one now and then.
+const TOLERATED_LOSS: u32 = 1;
+
 /// Identifies a diagnostic ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PingId(pub(super) u64);
@@ -73,6 +76,17 @@ pub struct PingReport {
     pub sent: u32,
     #[doc(hidden)]
     pub answered: u32,
+    /// True if a TCP ping of several segments has connected and then timed out, although all other tests have passed.
+    #[doc(hidden)]
+    pub has_padded_tcp_stalled: bool,
+}
+
+impl PingReport {
+    /// True if more small datagrams were lost than a healthy network loses.
+    #[doc(hidden)]
+    pub fn has_packet_loss(&self) -> bool {
+        self.sent.saturating_sub(self.answered) > TOLERATED_LOSS
+    }
 }
 
 /// The route that packets take to a target.

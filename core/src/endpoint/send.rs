@@ -92,10 +92,8 @@ impl Endpoint {
         self.sync_guest_ports();
         self.run_key_management(random);
         self.continue_key_probe(random);
+        self.finish_idle_pings();
 
-        while let Some((id, report)) = self.pings.poll() {
-            self.emit(Output::Pinged { id, report });
-        }
         if let Some(target) = self.node.route_target()
             && self.route_target.replace(target) != Some(target)
         {

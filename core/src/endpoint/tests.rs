@@ -562,7 +562,7 @@ fn a_tag_update_completes_at_once_while_the_host_is_unreachable() {
     let local = |host| Addresses::Local(vec![LocalAddress::new(addr(host).ip(), "eth0")]);
     let mut network = Network::new((1..=8).map(|host| config(host).with_addresses(local(host)))).joined();
     network.filter = |datagram| datagram.from != addr(2) && datagram.to != addr(2);
-    network.fails_dials = true;
+    network.dial_filter = |_| Some(Cause::Unanswered);
     let now = network.now;
     network.host(2).handle_addresses(now, Vec::new());
     while !matches!(network.host(2).node().reachability().reach, Reach::Unreachable(_)) {

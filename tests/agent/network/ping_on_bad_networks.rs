@@ -81,6 +81,17 @@ fn ping_diagnoses_each_network_fault_on_the_path_to_a_serf_member() {
     let (first, _) = advice.split_once("udp_buffer_size").expect("the last step");
     assert!(first.contains("Lower the interface MTU"), "{advice}");
 
+    // Gossip fits, but a full TCP segment does not. With segmentation offload, the rule would see several as one.
+    network.ip(0, "link set eth0 gso_max_segs 1");
+    set_firewall_rule(&network, 1, &format!("{from_a} ip length > 1450 drop"));
+    let advice = expect_ping(&a, "old", 2, &["mtu"]).to_string();
+    assert!(
+        advice.contains("to that of the path, for example 1428"),
+        "{advice}"
+    );
+    network.ip(0, "link set eth0 mtu 1428");
+    expect_ping(&a, "old", 0, &[]);
+
     set_firewall_rule(
         &network,
         1,

@@ -16,14 +16,17 @@ pub struct Datagram {
     pub bytes: Vec<u8>,
 }
 
+/// Returns the cause if the dial with this request fails.
+pub type DialFilter = fn(&[u8]) -> Option<Cause>;
+
 /// Hosts are numbered from 1. Each is reached at any IPv4 address that ends with its number.
 pub struct Network {
     pub now: Time,
     endpoints: Vec<Endpoint>,
     /// Returns false for a datagram that is lost. It may change the datagram, as a NAT does.
     pub filter: fn(&mut Datagram) -> bool,
-    /// True if all dials fail. Tunnels are not affected.
-    pub fails_dials: bool,
+    /// Decides which dials fail. Tunnels are not affected.
+    pub dial_filter: DialFilter,
     /// All datagrams that were sent, including lost ones.
     pub sent: Vec<Datagram>,
     /// The outputs that the network does not carry out, each with the number of its host.
@@ -59,7 +62,7 @@ impl Network {
             now: Time::ZERO,
             endpoints: configs.into_iter().map(start).collect(),
             filter: |_| true,
-            fails_dials: false,
+            dial_filter: |_| None,
             sent: Vec::new(),
             outputs: Vec::new(),
             tunnels: BTreeMap::new(),
@@ -160,10 +163,6 @@ impl Network {
                     self.in_flight.push(datagram);
                 }
             }
-            Output::Dial { id, to, .. } if self.fails_dials => {
-                let failure = Failure::new(Cause::Unanswered, "i/o timeout");
-                self.host(host).handle_dialled(now, id, to, Err(failure));
-            }
             Output::Dial {
                 id,
                 to,
@@ -171,6 +170,12 @@ impl Network {
                 expect_reply,
                 ..
             } => {
+                if let Some(cause) = (self.dial_filter)(&bytes) {
+                    let failure = Failure::new(cause, "i/o timeout");
+                    self.host(host).handle_dialled(now, id, to, Err(failure));
+                    return;
+                }
+
                 self.last_stream += 1;
                 let stream = StreamId(self.last_stream);
                 let peer = self.host(host_at(to));

@@ -1,6 +1,6 @@
 //! Diagnostic pings from host 1.
 
-use super::network::{Datagram, STEP, host_at};
+use super::network::{Datagram, DialFilter, STEP, host_at};
 use super::*;
 use crate::node::Failure;
 use crate::serf::Tags;
@@ -62,6 +62,7 @@ fn a_healthy_member_answers_every_kind_of_ping() {
         unreached: None,
         sent: 20,
         answered: 20,
+        has_padded_tcp_stalled: false,
     };
 
     for target in [member("n2"), PingTarget::Address(addr(2))] {
@@ -83,6 +84,75 @@ fn a_ping_report_shows_the_loss_of_small_and_full_size_datagrams_separately() {
         let (report, millis) = ping(&mut network, &member("n2"));
         assert_eq!((report.udp, report.full_udp), (ROUND_TRIP, full_udp));
         assert_eq!((report.sent, report.answered, millis), (20, answered, 1420));
+    }
+}
+
+/// Lets small dials pass, and fails those that fill a segment.
+fn fail_large_dial(bytes: &[u8], cause: Cause) -> Option<Cause> {
+    (bytes.len() > 1460).then_some(cause)
+}
+
+#[test]
+fn only_a_padded_tcp_ping_that_connects_and_times_out_is_reported() {
+    let cases: [(DialFilter, bool); 4] = [
+        (|bytes| fail_large_dial(bytes, Cause::Stalled), true),
+        (|bytes| fail_large_dial(bytes, Cause::Unanswered), false),
+        (|bytes| fail_large_dial(bytes, Cause::Closed), false),
+        (|_| None, false),
+    ];
+    let mut network = three_members();
+    for (row, (dial_filter, has_stalled)) in cases.into_iter().enumerate() {
+        network.dial_filter = dial_filter;
+        let (report, _) = ping(&mut network, &member("n2"));
+        assert_eq!(
+            (report.has_padded_tcp_stalled, report.tcp),
+            (has_stalled, TcpResult::Answered(Duration::ZERO)),
+            "row {row}"
+        );
+    }
+}
+
+#[test]
+fn no_padded_tcp_ping_follows_another_fault() {
+    let mut network = three_members();
+    network.dial_filter = |_| Some(Cause::Stalled);
+    let (report, _) = ping(&mut network, &member("n2"));
+    assert_eq!(
+        (report.tcp, report.has_padded_tcp_stalled),
+        (TcpResult::Failed(Cause::Stalled), false)
+    );
+
+    network.dial_filter = |bytes| fail_large_dial(bytes, Cause::Stalled);
+    network.filter = |datagram| datagram.bytes.len() < 1400;
+    let (report, _) = ping(&mut network, &member("n2"));
+    assert_eq!((report.full_udp, report.has_padded_tcp_stalled), (None, false));
+}
+
+#[test]
+fn the_padded_tcp_ping_is_sent_unless_packet_loss_is_reported() {
+    for (lost, has_loss) in [(1, false), (2, true)] {
+        let mut network = three_members();
+        network.dial_filter = |bytes| fail_large_dial(bytes, Cause::Stalled);
+        let now = network.now;
+        network.host(1).ping(now, &member("n2")).unwrap();
+        network.run(100);
+        // A small datagram leaves every 20 ms.
+        network.filter = |datagram| !is_between(datagram, 1, 2);
+        network.run(20 * u64::from(lost));
+        network.filter = |_| true;
+        network.run(2000);
+
+        let [(1, Output::Pinged { report, .. })] = &network.outputs[..] else {
+            panic!("{:?}", network.outputs);
+        };
+        assert_eq!(
+            (
+                report.answered,
+                report.has_packet_loss(),
+                report.has_padded_tcp_stalled
+            ),
+            (20 - lost, has_loss, !has_loss)
+        );
     }
 }
 
@@ -314,7 +384,7 @@ fn a_host_behind_nat_is_pinged_at_its_relay_port() {
         let (report, _) = ping(&mut network, &member("n3"));
         assert_eq!(report.route, Route::Gateway(Some(format!("n{in_use}").into())));
         assert_eq!(report.to, SocketAddr::new(addr(in_use).ip(), GUEST_PORT));
-        assert_eq!(report.answered, 20);
+        assert_eq!((report.answered, report.has_padded_tcp_stalled), (20, false));
     }
 }
 

@@ -106,7 +106,8 @@ fn to_ping_result(report: &PingReport, own: OwnAddress, is_rpc_port: bool) -> Pi
         is_reached_indirectly: report.through.is_some(),
         is_advertised_addr_unreachable: report.unreached.is_some(),
         is_rpc_port,
-        lost_datagrams: report.sent - report.answered,
+        has_packet_loss: report.has_packet_loss(),
+        has_padded_tcp_stalled: report.has_padded_tcp_stalled,
     };
     let faults = verdict::diagnose(&seen);
 

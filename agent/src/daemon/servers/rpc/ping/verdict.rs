@@ -12,8 +12,8 @@ use fyrd_core::node::{Cause, Obstacle};
 use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_runtime::address::DEFAULT_PORT;
 
-/// The number of lost datagrams that is not reported, because every network loses one now and then.
-const TOLERATED_LOSS: u32 = 1;
+/// The smallest MTU to advise. Below it, Linux turns IPv6 off on the interface.
+const MTU_MIN: usize = 1280;
 
 /// The parts of a ping that were answered.
 pub(super) struct PingObservations {
@@ -27,8 +27,8 @@ pub(super) struct PingObservations {
     pub is_advertised_addr_unreachable: bool,
     /// The target has answered an RPC handshake.
     pub is_rpc_port: bool,
-    /// The number of small datagrams without an answer.
-    pub lost_datagrams: u32,
+    pub has_packet_loss: bool,
+    pub has_padded_tcp_stalled: bool,
 }
 
 /// The address of the host that has sent a ping.
@@ -47,6 +47,7 @@ pub(super) enum Fault {
     PacketLoss,
     TargetIsRpcPort,
     MtuTooSmall,
+    MtuTooSmallForTcp,
     TcpBlocked,
     TcpDropped,
     LinkBlocked,
@@ -75,7 +76,8 @@ pub(super) fn diagnose(seen: &PingObservations) -> Vec<Fault> {
 
     let mut faults =
         Vec::from_iter((seen.udp_answered && !seen.full_size_udp_answered).then_some(Fault::MtuTooSmall));
-    faults.extend((seen.udp_answered && seen.lost_datagrams > TOLERATED_LOSS).then_some(Fault::PacketLoss));
+    faults.extend(seen.has_padded_tcp_stalled.then_some(Fault::MtuTooSmallForTcp));
+    faults.extend((seen.udp_answered && seen.has_packet_loss).then_some(Fault::PacketLoss));
     faults.extend(
         seen.is_advertised_addr_unreachable
             .then_some(Fault::AdvertisedAddrUnreachable),
@@ -107,7 +109,7 @@ impl Fault {
             Fault::UdpBlocked => "udp-blocked",
             Fault::AdvertisedAddrUnreachable => "advertise",
             Fault::PacketLoss => "loss",
-            Fault::MtuTooSmall => "mtu",
+            Fault::MtuTooSmall | Fault::MtuTooSmallForTcp => "mtu",
             Fault::TcpBlocked | Fault::TcpDropped => "tcp-blocked",
             Fault::LinkBlocked => "link-blocked",
             Fault::HostDown => "no-answer",
@@ -203,6 +205,13 @@ impl Fault {
                  example 1280, or clamp the TCP MSS; otherwise joins can hang too. If datagrams are still dropped, \
                  set udp_buffer_size in the profile of all members to the MTU minus 48, for example 1232."
             ),
+            Fault::MtuTooSmallForTcp => format!(
+                "Gossip and small TCP messages arrive, but a large TCP message times out, so joins and state \
+                 exchanges can hang. The path MTU is probably below that of the interfaces, as in a container on an \
+                 overlay network. Lower the interface MTU on both hosts to that of the path, for example {}, or \
+                 clamp the TCP MSS.",
+                mtu_for_datagrams(size, report.to)
+            ),
             Fault::TcpBlocked => format!(
                 "UDP works, but TCP does not, so joins and state exchanges with this host fail. Allow TCP to port \
                  {port} in all firewalls and security groups."
@@ -271,6 +280,12 @@ impl Fault {
     }
 }
 
+/// The MTU that carries a datagram of `size` bytes to `to` without fragments.
+fn mtu_for_datagrams(size: usize, to: SocketAddr) -> usize {
+    let ip_and_udp_headers = if to.ip().to_canonical().is_ipv4() { 28 } else { 48 };
+    MTU_MIN.max(size + ip_and_udp_headers)
+}
+
 /// The advice for a member that advertises another address family than this host. That alone is no fault, because
 /// dual-stack hosts reach both families.
 fn family_advice(report: &PingReport, advertised: SocketAddr) -> Option<String> {
@@ -329,9 +344,25 @@ mod tests {
                 is_reached_indirectly: is_relayed,
                 is_advertised_addr_unreachable: false,
                 is_rpc_port: false,
-                lost_datagrams: TOLERATED_LOSS,
+                has_packet_loss: false,
+                has_padded_tcp_stalled: false,
             };
             assert_eq!(diagnose(&seen), expected, "{udp} {full_udp} {tcp:?} {is_relayed}");
+        }
+    }
+
+    #[test]
+    fn the_advised_mtu_fits_gossip_and_keeps_ipv6_on() {
+        for (size, to, expected) in [
+            (1400, "10.0.0.5:7946", 1428),
+            (1400, "[fd00::5]:7946", 1448),
+            (1232, "10.0.0.5:7946", 1280),
+        ] {
+            assert_eq!(
+                mtu_for_datagrams(size, to.parse().unwrap()),
+                expected,
+                "{size} {to}"
+            );
         }
     }
 
