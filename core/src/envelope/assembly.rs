@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::{Mismatch, OtherLabel};
 use crate::msgpack;
-use crate::wire::{DecodeError, Fault, StreamDecoder, StreamPrefix};
+use crate::wire::{DecodeError, Fault, StreamDecoder, StreamPrefix, is_reply_type};
 
 /// A complete stream message as it arrived, but without its label.
 #[derive(Debug)]
@@ -51,6 +51,8 @@ pub struct Assembly<'a> {
     pub bytes: Vec<u8>,
     /// The label that must come first, or `None` once it has been removed.
     label: Option<&'a [u8]>,
+    /// True if the message answers a request of this node.
+    is_reply: bool,
     /// Whether the message must be encrypted; `None` accepts both forms.
     encrypted: Option<bool>,
     /// The decoder of an unencrypted message.
@@ -68,6 +70,7 @@ impl<'a> Assembly<'a> {
         Assembly {
             bytes: Vec::new(),
             label,
+            is_reply: label.is_none(),
             encrypted,
             decoder: None,
         }
@@ -98,9 +101,7 @@ impl<'a> Assembly<'a> {
                 Ok(Some(Received::Sealed { header, block }))
             }
             StreamPrefix::Encrypted { .. } => Ok(None),
-            StreamPrefix::Plain if self.encrypted == Some(true) => {
-                Err(Unreadable::Encryption(Mismatch::PeerIsPlain))
-            }
+            StreamPrefix::Plain if self.encrypted == Some(true) => Err(self.unexpected_plaintext()),
             StreamPrefix::Plain => {
                 self.decoder = Some(Box::default());
                 self.collect_plain()
@@ -124,6 +125,16 @@ impl<'a> Assembly<'a> {
         }
         self.label = None;
         Ok(true)
+    }
+
+    /// The error for unencrypted bytes where encryption is required. A reply from another program, such as a proxy's
+    /// HTTP error, says nothing about the peer's encryption. Every request gets the same answer as from memberlist.
+    fn unexpected_plaintext(&self) -> Unreadable {
+        if self.is_reply && !self.bytes.first().copied().is_some_and(is_reply_type) {
+            let reason = "the reply is not a gossip message (a proxy, or another program's port)";
+            return Unreadable::Dropped(reason.to_owned());
+        }
+        Unreadable::Encryption(Mismatch::PeerIsPlain)
     }
 
     fn collect_plain(&mut self) -> Result<Option<Received>, Unreadable> {
@@ -158,5 +169,64 @@ fn refusal(error: DecodeError) -> Unreadable {
             Unreadable::Refused(format!("Remote node state is larger than limit ({len})"))
         }
         _ => Unreadable::Dropped(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{Ack, PushPull, StreamMessage, finish_stream};
+
+    /// The first bytes from an HTTP proxy, an SSH server, a TLS server and an HTTP/2 server.
+    const FOREIGN: [&[u8]; 4] = [
+        b"HTTP/1.1 400 Bad Request\r\n",
+        b"SSH-2.0-OpenSSH\r\n",
+        b"\x15\x03\x03\x00\x02\x02\x32",
+        b"\x00\x00\x00\x04\x00\x00\x00\x00\x00",
+    ];
+
+    /// The error with which a node that encrypts refuses these bytes.
+    fn refuse(label: Option<&[u8]>, bytes: &[u8]) -> Unreadable {
+        let mut assembly = Assembly::new(label, true);
+        assembly.bytes = bytes.to_vec();
+        assembly.advance().unwrap_err()
+    }
+
+    fn is_peer_plain(error: &Unreadable) -> bool {
+        matches!(error, Unreadable::Encryption(Mismatch::PeerIsPlain))
+    }
+
+    #[test]
+    fn a_reply_from_another_program_is_no_encryption_mismatch() {
+        for reply in FOREIGN {
+            let error = refuse(None, reply);
+            assert!(matches!(error, Unreadable::Dropped(_)), "{reply:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn each_unencrypted_reply_of_an_agent_is_an_encryption_mismatch() {
+        for message in [
+            StreamMessage::Err("no key"),
+            StreamMessage::Ack(Ack::default()),
+            StreamMessage::PushPull(PushPull::default()),
+            StreamMessage::User(b"x"),
+        ] {
+            for compress in [false, true] {
+                let mut plain = Vec::new();
+                message.encode(&mut plain);
+                let error = refuse(None, &finish_stream(plain, compress));
+                assert!(is_peer_plain(&error), "{message:?} {compress}: {error}");
+            }
+        }
+    }
+
+    #[test]
+    fn any_unencrypted_request_is_an_encryption_mismatch() {
+        for request in FOREIGN {
+            assert!(is_peer_plain(&refuse(Some(b""), request)), "{request:?}");
+            let labelled = [b"\xf4\x04blue", request].concat();
+            assert!(is_peer_plain(&refuse(Some(b"blue"), &labelled)), "{request:?}");
+        }
     }
 }

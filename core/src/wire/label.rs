@@ -90,6 +90,14 @@ impl<'a> StreamPrefix<'a> {
     }
 }
 
+/// Returns true if an unencrypted reply on a stream can begin with this byte.
+pub(crate) fn is_reply_type(first_byte: u8) -> bool {
+    matches!(
+        first_byte,
+        kind::ACK | kind::PUSH_PULL | kind::USER | kind::COMPRESS | kind::ERR
+    )
+}
+
 fn encrypted(header: [u8; 5]) -> Result<StreamPrefix<'static>, DecodeError> {
     let [_, len @ ..] = header;
     let len = u32::from_be_bytes(len) as usize;

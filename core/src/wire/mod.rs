@@ -55,6 +55,7 @@ pub use error::{DecodeError, Fault};
 pub(crate) use failures::{WireFailure, add_failures, failures_in};
 pub use filter::Filter;
 pub use forms::PEER_NAME_MAX;
+pub(crate) use label::is_reply_type;
 pub use label::{LABEL_MAX, StreamPrefix, put_label, split_label};
 pub use lzw::deflate;
 pub use message::{

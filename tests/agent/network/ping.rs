@@ -1,6 +1,6 @@
 //! `ping` between agents on this host. `tests/agent/network/ping_on_bad_networks.rs` has broken networks and Serf.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpListener;
 
 use serde_json::Value;
@@ -168,6 +168,34 @@ fn ping_does_not_print_the_banner_of_another_service() {
     assert_eq!(run.code, Some(3), "{run:?}");
     assert!(!format!("{run:?}{}", agent.log()).contains("banner"), "{run:?}");
     drop(serving.join());
+}
+
+#[test]
+fn the_http_error_of_a_proxy_is_not_blamed_on_encryption() {
+    let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = proxy.local_addr().expect("its address").to_string();
+    std::thread::spawn(move || {
+        for mut stream in proxy.incoming().flatten() {
+            // The agent may hang up at any point.
+            let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
+            let _ = stream.read_to_end(&mut Vec::new());
+        }
+    });
+    let agent = builder("a")
+        .key(Some(KEY_32))
+        .arg(format!("-retry-join={address}"))
+        .start();
+
+    let (code, result) = ping(&agent, &address);
+    assert_eq!(
+        (code, &result["key"], &result["problems"][0]["kind"]),
+        (Some(3), &"unknown".into(), &"no-agent".into()),
+        "{result}"
+    );
+
+    agent.wait_for_log("the reply is not a gossip message");
+    let shown = format!("{:?} {:?} {}", agent.cli(&["members"]), agent.info(), agent.log());
+    assert!(!shown.contains("does not use encryption"), "{shown}");
 }
 
 #[test]

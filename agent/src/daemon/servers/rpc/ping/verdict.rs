@@ -217,8 +217,8 @@ impl Fault {
                  {port} in all firewalls and security groups."
             ),
             Fault::TcpDropped => format!(
-                "UDP works, but the TCP connection ends without an answer. Check for a proxy or port forwarding at \
-                 TCP port {port}, and the target's log for connection limits."
+                "UDP works, but the TCP connection ends without a valid answer. Check for a proxy or port forwarding \
+                 at TCP port {port}, and the target's log for connection limits."
             ),
             Fault::LinkBlocked => format!(
                 "Other members can reach the target, but this host cannot. Check the routes and firewalls between \
@@ -238,7 +238,7 @@ impl Fault {
             ),
             Fault::NotAnAgent => format!(
                 "TCP port {port} is open, but does not answer like a gossip port. Check that it is not the RPC port \
-                 or another program's port, and that the agent is not frozen."
+                 or another program's port, that no proxy intercepts it, and that the agent is not frozen."
             ),
             Fault::OtherAgent => {
                 "An agent answers at this address, but not to this member's name. Another agent has \
