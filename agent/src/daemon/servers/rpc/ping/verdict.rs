@@ -188,7 +188,8 @@ impl Fault {
             Fault::AdvertisedAddrUnreachable => format!(
                 "The target receives this host's pings, but its answers to the advertise address {} do not arrive. \
                  This host is behind NAT, or advertises the wrong address. On a cloud VM, or with port forwarding, pass \
-                 the public address as -advertise=IP:PORT. Otherwise run a gateway (-gateway).",
+                 the public address as -advertise=IP:PORT, and forward UDP as well as TCP. Otherwise run a gateway \
+                 (-gateway) on another member, and set -via=GATEWAY on this host.",
                 report.unreached.map(|addr| addr.to_string()).unwrap_or_default()
             ),
             Fault::PacketLoss => format!(
