@@ -37,6 +37,7 @@ fn keys_use_requires_another_install_if_a_new_member_lacks_the_key() {
     wait_all_alive(&[&a, &b]);
     let refused = a.cli(&["keys", "use", KEY_16]);
     assert!(refused.stderr.contains("repeat 'keys install'"), "{refused:?}");
+    assert!(refused.stdout.ends_with("would be locked out\n"), "{refused:?}");
     a.cli(&["keys", "install", KEY_16]).success();
     a.cli(&["keys", "use", KEY_16]).success();
 }

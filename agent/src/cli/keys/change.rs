@@ -114,12 +114,12 @@ pub(super) async fn refuse_lockout(
     let (objections, mut advice, failure) = match verb {
         KeyChange::Use => (
             lockout_checks::lockout_risks_of_use(key, survey, &silent),
-            lockout_checks::use_refused_message(key),
+            lockout_checks::use_refused_message(key, survey),
             USE_MESSAGES.failure,
         ),
         _ => (
             lockout_checks::lockout_risks_of_removal(key, survey, &silent),
-            lockout_checks::removal_refused_message(key),
+            lockout_checks::removal_refused_message(key, survey),
             REMOVE_MESSAGES.failure,
         ),
     };

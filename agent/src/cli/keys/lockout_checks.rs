@@ -99,19 +99,19 @@ pub(super) fn nothing_removed_warning(key: &Key, survey: &Survey) -> Option<Stri
     })
 }
 
-pub(super) fn removal_refused_message(key: &Key) -> String {
+pub(super) fn removal_refused_message(key: &Key, survey: &Survey) -> String {
     format!(
-        "cannot confirm that every member has a key other than {}; a member without one would be locked out. \
-         {MISSING_MEMBERS_ADVICE}, or pass -force to remove the key anyway",
-        display_name(key)
+        "cannot confirm that every member has a key other than {}; a member without one would be locked out{}",
+        display_name(key),
+        refusal_advice("remove", survey)
     )
 }
 
-pub(super) fn use_refused_message(key: &Key) -> String {
+pub(super) fn use_refused_message(key: &Key, survey: &Survey) -> String {
     format!(
-        "cannot confirm that every member has {}; a member without it would be locked out. {MISSING_MEMBERS_ADVICE}, or pass \
-         -force to use the key anyway",
-        display_name(key)
+        "cannot confirm that every member has {}; a member without it would be locked out{}",
+        display_name(key),
+        refusal_advice("use", survey)
     )
 }
 
@@ -127,8 +127,20 @@ pub(super) fn locked_out_message(verb: KeyChange, key: &Key) -> String {
     )
 }
 
-const MISSING_MEMBERS_ADVICE: &str =
-    "Bring the missing members back and install the new key on all of them, remove them with 'force-leave'";
+/// The end of a refusal. It is empty if all members have listed all their keys, because another `install` then
+/// suffices, which the caller advises.
+fn refusal_advice(verb: &str, survey: &Survey) -> String {
+    if !survey.is_confirmed_by_all() {
+        format!(
+            ". Bring the missing members back and install the new key on all of them, remove them with \
+             'force-leave', or pass -force to {verb} the key anyway"
+        )
+    } else if survey.is_truncated {
+        format!(". Members have too many keys to list; pass -force to {verb} the key anyway")
+    } else {
+        String::new()
+    }
+}
 
 fn missing_key_row(lacking: i64, asked: i64, key: &str) -> String {
     format!("in doubt: |{lacking} of {asked} members lack key|{key}")
@@ -218,6 +230,26 @@ mod tests {
             match expected {
                 None => assert!(found.is_empty(), "row {number}: {found:?}"),
                 Some(text) => assert!(found.concat().contains(text), "row {number}: {found:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_refusal_advises_on_missing_members_only_if_some_are_missing() {
+        let key = K1.parse().unwrap();
+        let keys = [(K1, 2), (K2, 2)];
+        for (survey, is_missing, needs_force) in [
+            (survey(&keys, 3, &[]), false, false),
+            (truncated_survey(&keys), false, true),
+            (survey(&keys, 2, &[]), true, true),
+            (survey(&keys, 3, &[("n4", "failed")]), true, true),
+        ] {
+            for message in [
+                use_refused_message(&key, &survey),
+                removal_refused_message(&key, &survey),
+            ] {
+                assert_eq!(message.contains("missing members"), is_missing, "{message}");
+                assert_eq!(message.contains("-force"), needs_force, "{message}");
             }
         }
     }
