@@ -328,6 +328,24 @@ fn a_host_that_rotated_alone_returns_with_force() {
 }
 
 #[test]
+fn a_forced_recovery_advises_a_repeat_that_joins() {
+    let [a, mut b] = cluster(["a", "b"]);
+    miss_rotation(&mut b, &a);
+
+    let forced = keys_with_input(&b, &["recover", "-force"], NEW);
+    assert!(
+        forced.stderr.ends_with("repeat the command without -force.\n"),
+        "{forced:?}"
+    );
+    let repeated = recover(&b, NEW);
+    assert!(
+        repeated.stdout.contains("Joined a") && !repeated.stderr.contains("-force"),
+        "{repeated:?}"
+    );
+    wait_all_alive(&[&a, &b]);
+}
+
+#[test]
 fn a_healthy_host_keeps_both_keys_during_a_rotation() {
     let [a, b] = cluster(["a", "b"]);
     a.cli(&["keys", "install", NEW]).success();

@@ -47,7 +47,9 @@ pub(super) async fn run(
         terminal.line(format!("==> This host already encrypts with {key_name}."));
     }
     if force {
-        terminal.help("The key was not tried. Check with 'fyrd members' that this host rejoins.\n");
+        terminal.help(
+            "The key was not tried. To check it and rejoin at once, repeat the command without -force.\n",
+        );
     } else {
         let host = word(&response.joined);
         terminal.line(format!("==> Joined {host}."));
