@@ -1,5 +1,5 @@
-//! Generates the files that packages ship besides the binary: a man page for each command, shell completions, the
-//! schema of config files, and the manual. Run it in the root of the repository.
+//! Generates the files that packages ship besides the binary: a man page for each command and subcommand, shell
+//! completions, the schema of config files, and the manual. Run it in the root of the repository.
 //!
 //! `cargo run --example dist-files -- DIRECTORY`
 
@@ -22,11 +22,10 @@ fn main() -> std::io::Result<()> {
     let man = folder.join("man");
     fs::create_dir_all(&man)?;
     fs::write(man.join("fyrd.1"), overview(&commands))?;
-    for command in &commands {
-        fs::write(
-            man.join(format!("fyrd-{}.1", command.get_name())),
-            page(&Page::of(command)),
-        )?;
+    for command in commands.iter().map(Page::of) {
+        for each in std::iter::once(&command).chain(&command.subcommands) {
+            fs::write(man.join(format!("{}.1", man_name(each))), page(each, &command))?;
+        }
     }
     let schema = serde_json::to_string_pretty(&fyrd_agent::daemon::config::schema::schema())?;
     fs::write(folder.join("fyrd.schema.json"), schema + "\n")?;
@@ -99,8 +98,13 @@ fn overview(commands: &[Command]) -> String {
     roff.render()
 }
 
-fn page(page: &Page) -> String {
-    let name = format!("fyrd-{}", page.name);
+fn man_name(page: &Page) -> String {
+    format!("fyrd-{}", page.name.replace(' ', "-"))
+}
+
+/// The man page of `command` itself, or of one of its subcommands.
+fn page(page: &Page, command: &Page) -> String {
+    let name = man_name(page);
     let mut roff = title(&name);
     roff.control("SH", ["NAME"]);
     let (first, rest) = page.summary.split_at(page.summary.len().min(1));
@@ -137,7 +141,13 @@ fn page(page: &Page) -> String {
         roff.text([roman(line)]);
     }
     roff.control("fi", []).control("SH", ["SEE ALSO"]);
-    roff.text([bold("fyrd"), roman("(1)")]);
+    let mut references = vec![bold("fyrd"), roman("(1)")];
+    for other in std::iter::once(command).chain(&page.subcommands) {
+        if other.name != page.name {
+            references.extend([roman(", "), bold(man_name(other)), roman("(1)")]);
+        }
+    }
+    roff.text(references);
     roff.render()
 }
 

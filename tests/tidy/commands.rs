@@ -30,7 +30,7 @@ fn the_command_reference_matches_the_help() {
     for Page { name, summary, .. } in &pages {
         text += &format!("| [`{name}`](#{name}) | {summary} |\n");
     }
-    text.extend(pages.iter().map(command));
+    text.extend(pages.iter().map(|page| command(page, "##")));
     let mut sections = pages.iter().flat_map(|page| &page.sections);
     let (_, flags) = sections.find(|(heading, _)| heading == RPC).expect(RPC);
     text += &format!(
@@ -40,9 +40,10 @@ fn the_command_reference_matches_the_help() {
     assert_current("commands", &text);
 }
 
-fn command(page: &Page) -> String {
+/// The section of a command. `level` is the Markdown prefix of its heading.
+fn command(page: &Page, level: &str) -> String {
     let usage: String = page.usage.iter().map(|form| format!("fyrd {form}\n")).collect();
-    let mut text = format!("\n## {}\n\n```text\n{usage}```\n", page.name);
+    let mut text = format!("\n{level} {}\n\n```text\n{usage}```\n", page.name);
     for block in &page.description {
         text.push('\n');
         match block {
@@ -64,6 +65,7 @@ fn command(page: &Page) -> String {
             _ => text += &format!("\n### {heading}\n{}", table(flags)),
         }
     }
+    text.extend(page.subcommands.iter().map(|page| command(page, "###")));
     match page.name.as_str() {
         "agent" => text + "\n[Configuration](configuration.md) lists all flags and config file keys.\n",
         "validate" => text + "\nAlso takes all [options of `agent`](configuration.md).\n",

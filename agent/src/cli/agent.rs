@@ -6,6 +6,7 @@ use clap::{Arg, Command};
 
 use super::flags::stray::StrayArgument;
 use super::flags::{self, Flags, mistyped_keys};
+use super::help::Page;
 use super::{Failure, Terminal, suggest_flag, tilde, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
@@ -88,7 +89,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
                 terminal.help(&format!("{}\n", format_for_stdout(Level::Err, &line)));
                 suggest_flag(&error, &define(), terminal);
             }
-            let usage = usage_after(&error, &define(), terminal);
+            let usage = usage_after(&error, &Page::of(&define()), terminal);
             terminal.line(format!("==> {usage}"));
             if let Some(hint) = hint {
                 terminal.hint(&format!("\n{hint}"));
@@ -285,7 +286,7 @@ mod tests {
 
     #[test]
     fn help_shows_every_flag_once_with_the_common_ones_first() {
-        let help = crate::cli::help::command_help("fyrd", &define());
+        let help = crate::cli::help::command_help("fyrd", &Page::of(&define()));
         let (description, flags) = help.split_once("\nCommon options:\n").unwrap();
         let shown = flags.lines().filter_map(|line| line.strip_prefix("  -"));
         let mut shown: Vec<&str> = shown.filter_map(|line| line.split(['=', ' ']).next()).collect();

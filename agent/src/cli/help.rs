@@ -1,17 +1,47 @@
 //! Builds help texts from the commands' definitions. The terminal help, the man pages and docs/commands.md are all
 //! rendered from the same [`Page`].
 
+use std::ffi::OsString;
+
 use clap::{Arg, Command};
+
+use super::flags;
 
 /// The column at which the descriptions of flags begin.
 const DESCRIPTION_COLUMN: usize = 28;
 /// The maximum length of a line.
 const LINE_WIDTH: usize = 80;
 
-/// The documentation of one command.
+/// The headings of the general help, each with its commands.
+const GROUPS: [(&str, &[&str]); 5] = [
+    (
+        "Run a cluster",
+        &[
+            "agent", "members", "join", "leave", "event", "query", "keys", "keygen",
+        ],
+    ),
+    (
+        "Manage members",
+        &["tags", "drain", "force-leave", "wait", "owner"],
+    ),
+    (
+        "Troubleshoot",
+        &["info", "monitor", "ping", "reachability", "rtt"],
+    ),
+    (
+        "Test a configuration",
+        &["validate", "handlers", "render", "simulate"],
+    ),
+    (
+        "Install and migrate",
+        &["from-serf", "snapshot", "service", "version"],
+    ),
+];
+
+/// The documentation of one command or subcommand.
 #[derive(Debug)]
 pub struct Page {
-    /// The command's name.
+    /// The command's name, such as `keys` or `keys install`.
     pub name: String,
     /// What the command does, in one line.
     pub summary: String,
@@ -23,6 +53,8 @@ pub struct Page {
     pub examples: Vec<String>,
     /// The flags under their headings, in the order of the definition. Flags without a heading come first.
     pub sections: Vec<(String, Vec<Flag>)>,
+    /// The subcommands that have their own help.
+    pub subcommands: Vec<Page>,
 }
 
 /// A part of a description. In a definition, empty lines separate the parts.
@@ -53,13 +85,17 @@ impl Page {
         let lines = |text: String| text.lines().map(|line| line.replace('\t', "    ")).collect();
         let description = text(command.get_long_about().or(command.get_about()));
 
-        let mut flags: Vec<&Arg> = command.get_arguments().collect();
+        let mut flags: Vec<&Arg> = command.get_arguments().filter(|arg| !arg.is_hide_set()).collect();
         flags.sort_by_key(|arg| arg.get_help_heading().is_some());
         let sections = flags.chunk_by(|a, b| a.get_help_heading() == b.get_help_heading());
         let section = |flags: &[&Arg]| {
             let heading = flags.first().and_then(|arg| arg.get_help_heading());
             let flags = flags.iter().copied().map(Flag::of);
             (heading.unwrap_or("Options").to_owned(), flags.collect())
+        };
+        let subcommand = |subcommand: &Command| Page {
+            name: format!("{} {}", command.get_name(), subcommand.get_name()),
+            ..Page::of(subcommand)
         };
 
         Page {
@@ -69,6 +105,18 @@ impl Page {
             description: description.split("\n\n").map(Block::of).collect(),
             examples: lines(text(command.get_after_help())),
             sections: sections.map(section).collect(),
+            subcommands: command.get_subcommands().map(subcommand).collect(),
+        }
+    }
+
+    /// The page of the subcommand that the command's arguments name, or else that of the command.
+    pub(super) fn for_arguments(command: &Command, words: &[OsString]) -> Page {
+        let mut page = Page::of(command);
+        let first = flags::after_leading_flags(command, words).first();
+        let is_named = |subcommand: &Command| first.is_some_and(|word| word == subcommand.get_name());
+        match command.get_subcommands().position(is_named) {
+            Some(index) => page.subcommands.swap_remove(index),
+            None => page,
         }
     }
 
@@ -131,8 +179,7 @@ impl Flag {
 }
 
 /// The help for one command: usage, description, examples and flags. It does not end with a newline.
-pub(super) fn command_help(program: &str, command: &Command) -> String {
-    let page = Page::of(command);
+pub(super) fn command_help(program: &str, page: &Page) -> String {
     let mut help = page.usage_lines(program);
     for block in &page.description {
         help.push_str(&format!("\n{}", block.text()));
@@ -161,8 +208,7 @@ pub(super) fn command_help(program: &str, command: &Command) -> String {
 }
 
 /// The usage lines and a pointer to the full help, for usage errors. It does not end with a newline.
-pub(super) fn short_help(program: &str, command: &Command) -> String {
-    let page = Page::of(command);
+pub(super) fn short_help(program: &str, page: &Page) -> String {
     let usage = page.usage_lines(program);
     format!(
         "{usage}\nRun '{program} {} -help' for options and examples.",
@@ -170,7 +216,7 @@ pub(super) fn short_help(program: &str, command: &Command) -> String {
     )
 }
 
-/// The help that lists all commands. It ends with an empty line.
+/// The help that lists all commands by task. It ends with an empty line.
 pub(super) fn general_help(program: &str, commands: &[Command]) -> String {
     let width = commands
         .iter()
@@ -179,9 +225,13 @@ pub(super) fn general_help(program: &str, commands: &[Command]) -> String {
         .unwrap_or_default();
     let mut help =
         format!("Usage: {program} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n");
-    for command in commands {
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        help.push_str(&format!("    {:width$}    {about}\n", command.get_name()));
+    for (heading, names) in GROUPS {
+        help.push_str(&format!("\n  {heading}:\n"));
+        let find = |name: &&str| commands.iter().find(|command| command.get_name() == *name);
+        for command in names.iter().filter_map(find) {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            help.push_str(&format!("    {:width$}    {about}\n", command.get_name()));
+        }
     }
     help.push('\n');
     help
@@ -219,7 +269,6 @@ fn wrap(text: &str, indent: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::flags;
     use super::*;
 
     #[test]
@@ -263,48 +312,52 @@ Rare:
 
   -a-rather-long-name=<pattern>
                             Explained below.";
-        assert_eq!(command_help("fyrd", &command), expected);
+        assert_eq!(command_help("fyrd", &Page::of(&command)), expected);
     }
 
     #[test]
     fn every_help_fits_the_screen_and_has_an_example_with_valid_flags() {
-        let commands = crate::cli::commands();
-        for command in &commands {
-            let name = command.get_name();
-            let help = command_help("fyrd", command);
-            assert_eq!(help.lines().find(|line| line.len() > LINE_WIDTH), None);
+        for command in crate::cli::commands() {
+            let page = Page::of(&command);
+            assert_fits_and_has_valid_example(&page, &command);
+            for (page, subcommand) in page.subcommands.iter().zip(command.get_subcommands()) {
+                assert_fits_and_has_valid_example(page, subcommand);
+            }
+        }
+    }
 
-            let examples = Page::of(command).examples.join("\n").replace("\\\n", "");
-            let calls = examples
-                .lines()
-                .filter(|line| !line.starts_with('#'))
-                .flat_map(|line| line.split("&&"));
-            let start = format!("fyrd {name}");
-            let calls: Vec<&str> = calls
-                .filter_map(|call| Some(call.split_once(&start)?.1))
-                .collect();
-            assert!(!calls.is_empty(), "{name} has no example");
+    fn assert_fits_and_has_valid_example(page: &Page, command: &Command) {
+        let help = command_help("fyrd", page);
+        assert_eq!(help.lines().find(|line| line.len() > LINE_WIDTH), None);
 
-            for call in calls {
-                let mut words: Vec<_> = call.split_whitespace().map(Into::into).collect();
-                while !words.is_empty() {
-                    let parsed = flags::parse_leading(command.clone(), &words).expect(call);
-                    words = parsed.words().iter().skip(1).cloned().collect();
-                }
+        let examples = page.examples.join("\n").replace("\\\n", "");
+        let calls = examples
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .flat_map(|line| line.split("&&"));
+        let start = format!("fyrd {}", page.name);
+        let calls: Vec<&str> = calls
+            .filter_map(|call| Some(call.split_once(&start)?.1))
+            .collect();
+        assert!(!calls.is_empty(), "{} has no example", page.name);
+
+        for call in calls {
+            let mut words: Vec<_> = call.split_whitespace().map(Into::into).collect();
+            while !words.is_empty() {
+                let parsed = flags::parse_leading(command.clone(), &words).expect(call);
+                words = parsed.words().iter().skip(1).cloned().collect();
             }
         }
     }
 
     #[test]
-    fn general_help_lists_each_command_with_its_summary() {
-        let commands = [
-            Command::new("a").about("Does a"),
-            Command::new("long").about("Does more"),
-        ];
-        assert_eq!(
-            general_help("serf", &commands),
-            "Usage: serf [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n    \
-             a       Does a\n    long    Does more\n\n"
-        );
+    fn general_help_lists_each_command_once_with_its_summary() {
+        let commands = crate::cli::commands();
+        let help = general_help("fyrd", &commands);
+        let mut listed: Vec<&str> = help.lines().filter(|line| line.starts_with("    ")).collect();
+        listed.sort_unstable();
+
+        let line = |command: &Command| format!("    {:16}{}", command.get_name(), Page::of(command).summary);
+        assert_eq!(listed, Vec::from_iter(commands.iter().map(line)));
     }
 }

@@ -2,7 +2,7 @@
 //! action and output. The commands share `flags`, `help`, `output`, `rpc` and `service_directory`.
 //!
 //! Results and errors of a command go to stdout. Only requested help and errors of the flag parser go to
-//! stderr (docs/internals/serf-reference.md#the-dispatcher).
+//! stderr (docs/internals/serf-reference.md#the-dispatcher). On a terminal, requested help goes to stdout.
 
 pub mod flags;
 pub mod help;
@@ -49,6 +49,7 @@ use crate::go::{self, printable};
 use crate::suggest::suggest;
 use flags::{FlagError, powershell};
 use fyrd_runtime::problem::Problem;
+use help::Page;
 pub use output::terminal::{Terminal, has_pipe};
 
 /// The exit code of a command that failed.
@@ -64,7 +65,7 @@ struct Subcommand {
     run: fn(&mut Terminal<'_>, &[OsString]) -> Result<(), Failure>,
 }
 
-/// All commands, in the order of the help.
+/// All commands, sorted by name.
 const SUBCOMMANDS: &[Subcommand] = &[
     Subcommand {
         define: agent::define,
@@ -279,10 +280,12 @@ fn dispatch(words: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
     }
 
     let Some(subcommand) = line.name.and_then(find) else {
-        terminal.help(&help::general_help(terminal.program(), &commands()));
+        let help = help::general_help(terminal.program(), &commands());
         if line.help && line.name.is_none() {
+            terminal.requested_help(&help);
             return 0;
         }
+        terminal.help(&help);
         if let Some(name) = line.name.or(words.first().map(OsString::as_os_str)) {
             report_unknown_command(&name.to_string_lossy(), terminal);
         }
@@ -290,15 +293,16 @@ fn dispatch(words: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
     };
 
     let define = subcommand.define;
+    let page = || Page::for_arguments(&define(), line.rest);
     if line.help {
-        terminal.help(&format!("{}\n", full_help(&define(), terminal)));
+        terminal.requested_help(&format!("{}\n", full_help(&page(), terminal)));
         return 0;
     }
     if line.flag_before_name {
         terminal.help(&format!(
             "Invalid flags before the subcommand. If these flags are for\n\
              the subcommand, please put them after the subcommand.\n\n{}\n",
-            usage(&define(), terminal)
+            usage(&page(), terminal)
         ));
         return FAILED;
     }
@@ -314,7 +318,7 @@ fn dispatch(words: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
     {
         terminal.help(&format!("{problem}\n"));
     }
-    report_result(result, define, terminal)
+    report_result(result, define, line.rest, terminal)
 }
 
 fn asks_for_json(words: &[OsString]) -> bool {
@@ -378,7 +382,13 @@ fn print_suggestion(about: &str, suggestion: &str, terminal: &mut Terminal<'_>) 
 
 /// Prints a failure and returns the exit code. The definition of the command is only built here, because an agent would
 /// keep it in memory.
-fn report_result(result: Result<(), Failure>, define: fn() -> Command, terminal: &mut Terminal<'_>) -> u8 {
+fn report_result(
+    result: Result<(), Failure>,
+    define: fn() -> Command,
+    words: &[OsString],
+    terminal: &mut Terminal<'_>,
+) -> u8 {
+    let page = || Page::for_arguments(&define(), words);
     match result {
         Ok(()) => return 0,
         Err(Failure::Exit(code)) => return code,
@@ -389,14 +399,14 @@ fn report_result(result: Result<(), Failure>, define: fn() -> Command, terminal:
             }
         }
         Err(Failure::Word(wrong)) => {
-            terminal.line(usage(&define(), terminal));
+            terminal.line(usage(&page(), terminal));
             wrong.report(terminal);
         }
         Err(Failure::Usage(problem)) => {
             if let Some(problem) = problem {
                 terminal.line(format!("{problem}\n"));
             }
-            terminal.line(usage(&define(), terminal));
+            terminal.line(usage(&page(), terminal));
             // A person does not see stdout if it is redirected.
             if let Some(problem) = problem
                 && !terminal.is_screen()
@@ -404,13 +414,13 @@ fn report_result(result: Result<(), Failure>, define: fn() -> Command, terminal:
                 terminal.hint(problem);
             }
         }
-        Err(Failure::Flags(error)) => report_flag_error(&error, &define(), terminal),
+        Err(Failure::Flags(error)) => report_flag_error(&error, &define(), &page(), terminal),
     }
     FAILED
 }
 
 /// Reports invalid flags. A terminal gets a hint instead of Go's error line.
-fn report_flag_error(error: &FlagError, definition: &Command, terminal: &mut Terminal<'_>) {
+fn report_flag_error(error: &FlagError, definition: &Command, page: &Page, terminal: &mut Terminal<'_>) {
     let hint = if terminal.shows_hints() {
         error.hint(definition)
     } else {
@@ -423,40 +433,40 @@ fn report_flag_error(error: &FlagError, definition: &Command, terminal: &mut Ter
         suggest_flag(error, definition, terminal);
     }
 
-    terminal.line(usage_after(error, definition, terminal));
+    terminal.line(usage_after(error, page, terminal));
     if let Some(hint) = hint {
         terminal.hint(&format!("\n{hint}"));
     }
 }
 
 /// The text that follows a flag error: the full help if the user asked for it, otherwise the usage lines.
-fn usage_after(error: &FlagError, definition: &Command, terminal: &Terminal<'_>) -> String {
+fn usage_after(error: &FlagError, page: &Page, terminal: &Terminal<'_>) -> String {
     match error {
-        FlagError::Help => full_help(definition, terminal),
-        _ => usage(definition, terminal),
+        FlagError::Help => full_help(page, terminal),
+        _ => usage(page, terminal),
     }
 }
 
 /// The command's usage lines.
-fn usage(definition: &Command, terminal: &Terminal<'_>) -> String {
-    if has_help(definition, terminal) {
-        help::short_help(terminal.program(), definition)
+fn usage(page: &Page, terminal: &Terminal<'_>) -> String {
+    if has_help(page, terminal) {
+        help::short_help(terminal.program(), page)
     } else {
         String::new()
     }
 }
 
-fn full_help(definition: &Command, terminal: &Terminal<'_>) -> String {
-    if has_help(definition, terminal) {
-        help::command_help(terminal.program(), definition)
+fn full_help(page: &Page, terminal: &Terminal<'_>) -> String {
+    if has_help(page, terminal) {
+        help::command_help(terminal.program(), page)
     } else {
         String::new()
     }
 }
 
 /// As in Serf, the help of `version` is an empty line, except on a terminal.
-fn has_help(definition: &Command, terminal: &Terminal<'_>) -> bool {
-    definition.get_name() != version::NAME || terminal.shows_hints()
+fn has_help(page: &Page, terminal: &Terminal<'_>) -> bool {
+    page.name != version::NAME || terminal.shows_hints()
 }
 
 /// The parts of a command line: before, at and after the command's name.
@@ -498,6 +508,7 @@ impl<'a> CommandLine<'a> {
         if self.name == Some(OsStr::new("help")) {
             self.help = true;
             self.name = self.rest.first().map(OsString::as_os_str);
+            self.rest = self.rest.get(1..).unwrap_or_default();
         } else if words.first().is_some_and(|word| word == "-version") && self.name.is_none() {
             self.name = Some(version::NAME.as_ref());
             self.flag_before_name = false;
@@ -546,7 +557,10 @@ mod tests {
             .iter()
             .map(|subcommand| (subcommand.define)().get_name().to_owned())
             .collect();
-        assert!(names.is_sorted(), "help lists commands by name: {names:?}");
+        assert!(
+            names.is_sorted(),
+            "the reference lists commands by name: {names:?}"
+        );
     }
 
     #[test]
@@ -597,19 +611,40 @@ mod tests {
                 assert!(logged.ends_with(end.trim_start()), "{words:?}: {logged}");
             }
         }
+    }
 
-        for words in [["help", "members"], ["members", "-h"]] {
-            let (code, err) = run_on_terminal(&words);
-            assert!(
-                code == 0 && err.starts_with("Usage: serf members [options]"),
-                "{words:?}: {err}"
-            );
+    #[test]
+    fn on_a_terminal_requested_help_goes_to_stdout() {
+        for (words, start) in [
+            (["help", "members"].as_slice(), "Usage: serf members [options]"),
+            (&["members", "-h"], "Usage: serf members [options]"),
+            (&["help", "keys", "use"], "Usage: serf keys use "),
+            (&["help"], "Usage: serf [--version]"),
+            (&["-help"], "Usage: serf [--version]"),
+            (&["version", "-h"], "Usage: serf version"),
+        ] {
+            let (code, out, err) = run_with_hints(true, words);
+            assert_eq!((code, err.as_str()), (0, ""), "{words:?}");
+            assert!(out.starts_with(start), "{words:?}: {out}");
         }
+    }
 
-        let (code, err) = run_on_terminal(&["help"]);
-        assert!(code == 0 && err.starts_with("Usage: serf [--version]"), "{err}");
-        let (code, err) = run_on_terminal(&["version", "-h"]);
-        assert!(code == 0 && err.starts_with("Usage: serf version"), "{err}");
+    #[test]
+    fn on_a_terminal_the_help_after_a_dispatch_error_stays_on_stderr() {
+        for (words, expected) in [
+            ([].as_slice(), NO_COMMAND),
+            (&["bogus"], NO_COMMAND),
+            (&["-h", "bogus"], NO_COMMAND),
+            (&["-x", "members"], FAILED),
+        ] {
+            let (code, out, err) = run_with_hints(true, words);
+            assert_eq!((code, out.as_str()), (expected, ""), "{words:?}");
+            assert!(err.contains("Usage: serf "), "{words:?}: {err}");
+        }
+    }
+
+    #[test]
+    fn on_a_terminal_the_version_flag_takes_one_dash() {
         assert_eq!(
             run_with_hints(true, &["-version"]),
             run_with_hints(true, &["version"])

@@ -64,7 +64,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             Err(Failure::Exit(OWNER_UNKNOWN))
         }
         Err(wrong @ (Failure::Usage(_) | Failure::Flags(_))) => {
-            report_result(Err(wrong), define, terminal);
+            report_result(Err(wrong), define, words, terminal);
             Err(Failure::Exit(OWNER_UNKNOWN))
         }
         result => result,

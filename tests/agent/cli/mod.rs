@@ -2,6 +2,7 @@
 
 mod against_serf;
 mod bad_input;
+mod help;
 mod hints;
 mod job_owner;
 mod join_hints;

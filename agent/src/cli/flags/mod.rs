@@ -196,24 +196,28 @@ fn name(word: &OsStr) -> Option<String> {
     split_flag(&flag_text(word)?).map(|(name, _)| name.to_owned())
 }
 
+/// The arguments from the first positional one on. Empty if `--` precedes it. Unlike [`parse`], this skips unknown
+/// flags.
+pub(super) fn after_leading_flags<'a>(command: &Command, words: &'a [OsString]) -> &'a [OsString] {
+    let mut rest = words.iter();
+    while let Some(word) = rest.as_slice().first()
+        && let Some(text) = flag_text(word)
+    {
+        if text.is_empty() {
+            return &[];
+        }
+        rest.next();
+        // The next argument is the value of this flag.
+        if !text.contains('=') && find(command, word).is_some_and(|arg| !is_boolean(arg)) {
+            rest.next();
+        }
+    }
+    rest.as_slice()
+}
+
 /// The command's flags that appear after the first positional argument. Only boolean flags keep their value, because
 /// any other could be a key or a token.
 fn misplaced_flags(command: &Command, words: &[OsString]) -> Vec<String> {
-    let mut rest = words.iter();
-    while let Some(word) = rest.next() {
-        match flag_text(word) {
-            None => break,
-            Some(text) if text.is_empty() => return Vec::new(),
-            // The next argument is the value of this flag.
-            Some(text) if !text.contains('=') => {
-                if find(command, word).is_some_and(|arg| !is_boolean(arg)) {
-                    rest.next();
-                }
-            }
-            Some(_) => {}
-        }
-    }
-
     let shown = |word: &OsString| {
         let arg = find(command, word)?;
         let word = word.to_string_lossy();
@@ -222,7 +226,8 @@ fn misplaced_flags(command: &Command, words: &[OsString]) -> Vec<String> {
             _ => word.into_owned(),
         })
     };
-    rest.filter_map(shown).collect()
+    let rest = after_leading_flags(command, words);
+    rest.iter().filter_map(shown).collect()
 }
 
 /// Like [`parse`], but without warnings.

@@ -18,6 +18,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
+use super::help::Page;
 use super::{FAILED, Failure, Terminal, flags, usage};
 #[cfg(target_os = "linux")]
 use migration::migrate;
@@ -61,7 +62,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         wrong => {
             let error = wrong.err().and_then(|error| error.hint(&define()));
             let error = error.map_or(String::new(), |error| error + "\n");
-            terminal.help(&format!("{error}{}\n", usage(&define(), terminal)));
+            terminal.help(&format!("{error}{}\n", usage(&Page::of(&define()), terminal)));
             return Err(Failure::Exit(BAD_USAGE));
         }
     };

@@ -9,7 +9,7 @@ use std::path::Path;
 use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
-use super::definition::{define, general_flags, rotation_flags};
+use super::definition::{define, subcommand_flags};
 use super::messages::{INSTALL_MESSAGES, LIST_MESSAGES, OperationMessages, REMOVE_MESSAGES, USE_MESSAGES};
 use super::rotate::{self, offline, without};
 use super::{here, hosts, recover};
@@ -109,8 +109,8 @@ impl Action {
             Action::LocalKeyring(_) => &["here"],
             Action::SerfFlag(..) | Action::Change(KeyChange::Install, _) => &[],
         };
-        let all = general_flags().into_iter().chain(rotation_flags());
-        all.map(|flag| flag.get_id().to_string())
+        subcommand_flags()
+            .map(|flag| flag.get_id().to_string())
             .filter(|name| !accepted.contains(&name.as_str()) && flags.texts(name).next().is_some())
             .collect()
     }
@@ -243,6 +243,8 @@ const WITHOUT_USAGE_ERROR: &str = "-without can only be used with 'rotate', and 
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::cli::flags::FlagError;
 
@@ -343,6 +345,16 @@ mod tests {
             let (action, flags) = parse(line).unwrap();
             assert_eq!(action.ignored_flags(&flags).join(" "), ignored, "{line}");
         }
+    }
+
+    #[test]
+    fn every_subcommand_has_a_help() {
+        let definition = define();
+        let documented = definition.get_subcommands().map(clap::Command::get_name);
+        assert_eq!(
+            BTreeSet::from_iter(documented),
+            BTreeSet::from_iter(SUBCOMMANDS.iter().copied())
+        );
     }
 
     #[test]

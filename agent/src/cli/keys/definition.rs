@@ -2,51 +2,33 @@
 
 use clap::{Arg, Command};
 
+use super::subcommands::{self, rotation_flags};
 use crate::cli::{flags, rpc};
 
 pub fn define() -> Command {
+    let subcommands = subcommands::all();
+    let summaries = subcommands.each_ref().map(|subcommand| {
+        let summary = subcommand.get_about().unwrap_or_default();
+        format!("{}\t{summary}", subcommand.get_name())
+    });
+
     Command::new("keys")
         .about("Manage the cluster's encryption keys")
-        .long_about(
-            "Manage the encryption keys of the whole cluster.\n\n\
-             install\tAdd a key to every member's keyring.\n\
-             use\tMake an installed key the primary key.\n\
-             remove\tRemove an old key. Refuses if that could lock out a live or failed member.\n\
-             list\tList the installed keys and how many members have each.\n\
-             export\tPrint the cluster's current key, for a new host or one that missed a rotation. \
-             Refuses if the members that answer use different primary keys.\n\
-             recover\tBring this host back after it has missed a key change. Reads the current key from standard \
-             input, checks that another host uses it, makes it the only key, and rejoins.\n\
-             rotate\tReplace the current key: install a new key, use it, and remove the old one. Generates \
-             the new key unless you supply one.\n\n\
-             All keys in a keyring decrypt; the primary key encrypts. Keys are shown by fingerprint, and \
-             you can refer to an installed key by its fingerprint. A change fails unless every live member \
-             confirms it. It is safe to run a failed command again.\n\n\
-             Run 'rotate' on one host only: rotations that start at the same time can stop each other. If a \
-             member is down, a command may wait for it or stop; see docs/keys.md#rotation-problems.\n\n\
-             An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
-             'remove' and 'rotate' warn about members that would lose them.\n\n\
-             Put the new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' \
+        .long_about(format!(
+            "Manage the encryption keys of the whole cluster. All keys in a keyring decrypt; the primary key \
+             encrypts. Run 'fyrd keys SUBCOMMAND -help' for a subcommand's options and examples.\n\n\
+             {}\n\n\
+             Put a new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' \
              has succeeded. An agent that restarts with it earlier has only that key, and is isolated \
              until the others use it too.\n\n\
-             Each host also has its own key pair, the host key. Fyrd uses host keys to exclude a stolen \
-             host (-without) and to deliver a new key to hosts that were offline (-offline). Host keys \
-             require an agent with -keyring-file. These subcommands manage them:\n\n\
-             hosts\tList the known host keys, and check that 'rotate -without' would reach every live \
-             host.\n\
-             trust\tAccept the new host key of a reinstalled host, or readmit a host that was excluded.\n\
-             renew\tReplace this host's host key.\n\
-             token\tPrint a recovery token for a host that missed a rotation. Pass it to 'recover' \
-             on that host.\n\n\
-             With -here, a subcommand applies only to the local agent, so you can replace a stolen key \
-             over SSH instead of gossip. The agent needs a keyring file or a snapshot. Finish each step on \
-             all hosts before you start the next:\n\n\
-             install -here\tRead the new key from standard input. The key is 'held back' (hidden from \
-             other members) until the last step.\n\
+             To replace a stolen key over SSH instead of gossip, use -here, which applies only to the local \
+             agent. The agent needs a keyring file or a snapshot. Finish each step on all hosts before you start \
+             the next:\n\n\
+             install -here\tRead the new key from standard input.\n\
              use -here\tMake the new key the primary key.\n\
-             remove -here\tRemove all other keys. To cancel the change instead, pass the new key's \
-             fingerprint.",
-        )
+             remove -here\tRemove all other keys.",
+            summaries.join("\n")
+        ))
         .after_help(
             "# Rotate the key in one command\n\
              fyrd keys rotate\n\
@@ -55,99 +37,38 @@ pub fn define() -> Command {
              fyrd keys install \"$key\"\n\
              fyrd keys use \"$key\"\n\
              fyrd keys list\n\
-             fyrd keys remove OLD_FINGERPRINT\n\
-             # Save the current key for a new host\n\
-             fyrd keys export -out=cluster.key\n\
-             # Bring this host back after it has missed a rotation\n\
-             ssh alpha fyrd keys export | fyrd keys recover\n\
-             # Exclude a stolen host\n\
-             fyrd keys rotate -without=laptop-7",
+             fyrd keys remove OLD_FINGERPRINT",
         )
         .override_usage(
             "keys [options]...\n\
-             keys install|use|remove [options] key\n\
-             keys list|export|recover [options]\n\
-             keys rotate [options] [key]\n\
-             keys hosts|renew [options]\n\
-             keys trust fingerprint\n\
-             keys token name...",
+             keys rotate|install|use|remove|list|export|recover ...\n\
+             keys hosts|trust|renew|token ...",
         )
-        .args(general_flags())
-        .args(rotation_flags().map(|arg| arg.help_heading("Options for rotate")))
+        .subcommands(subcommands)
+        .args(subcommand_flags().map(|arg| arg.hide(true)))
         .args(serf_flags().map(|arg| arg.help_heading("Serf-compatible options")))
         .args(rpc::arguments())
 }
 
-pub(super) fn general_flags() -> [Arg; 6] {
-    [
-        flags::boolean(
-            "force",
-            "With 'use' and 'remove': proceed even if members would be locked out. With 'recover': take the key \
-             without checking it, and do not join.",
-        ),
+/// The flags of all subcommands. Only shell completions show these descriptions; each subcommand's help has its own.
+pub(super) fn subcommand_flags() -> impl Iterator<Item = Arg> {
+    let general = [
+        flags::boolean("force", "With 'use', 'remove' and 'recover': skip the checks."),
         flags::string(
             "format",
             "text",
             "With 'list' and 'hosts': output format, text or json.",
         ),
         flags::boolean("here", "Change or list only the local agent's keys."),
-        flags::string(
-            "out",
-            "<file>",
-            "With 'export': write the key to this file instead of printing it. An existing file must be empty or \
-             have one key.",
-        ),
-        flags::boolean(
-            "print",
-            "With 'list' and 'rotate': print the keys themselves, not just their fingerprints.",
-        ),
+        flags::string("out", "<file>", "With 'export': write the key to this file."),
+        flags::boolean("print", "With 'list' and 'rotate': print the keys themselves."),
         flags::duration(
             "timeout",
             "<duration>",
-            "With 'rotate', 'use' and 'remove': how long to wait for members that are offline. Defaults to 2m for \
-             a member that may be rebooting, and 30s for each step of a rotation.",
+            "With 'rotate', 'use' and 'remove': how long to wait for members that are offline.",
         ),
-    ]
-}
-
-pub(super) fn rotation_flags() -> [Arg; 6] {
-    [
-        flags::string(
-            "cipher",
-            "aes256gcm",
-            "Cipher of the generated key: aes256gcm or chacha20poly1305. Defaults to chacha20poly1305 if the \
-             cluster already uses it.",
-        ),
-        flags::list(
-            "old",
-            "<key>",
-            "Old key to remove. Required if the keyring has several old keys. Can be repeated.",
-        ),
-        flags::duration(
-            "offline",
-            "<duration>",
-            "Do not wait for failed members. If they return within this time, such as 336h, they fetch the \
-             new key automatically. Hosts that return later need the recovery tokens that the command \
-             prints. Requires agents with -keyring-file.",
-        ),
-        flags::list(
-            "without",
-            "<name>",
-            "Exclude this host, for example because it was stolen. It does not receive the new key. Can be \
-             repeated.",
-        ),
-        flags::string(
-            "since",
-            "<date>",
-            "With -without: date of the theft, such as 2026-03-01. Hosts first seen on or after this date \
-             are also excluded. Defaults to a week ago.",
-        ),
-        flags::list(
-            "trust",
-            "<name>",
-            "With -without: give the new key to this host even if -since would exclude it. Can be repeated.",
-        ),
-    ]
+    ];
+    general.into_iter().chain(rotation_flags())
 }
 
 fn serf_flags() -> [Arg; 4] {
@@ -169,4 +90,20 @@ fn serf_flags() -> [Arg; 4] {
             "Like 'list', with Serf's output, which shows the keys themselves.",
         ),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_subcommands_document_exactly_the_flags_that_the_help_of_keys_hides() {
+        let form = |arg: &Arg| (arg.get_id().to_string(), flags::is_boolean(arg));
+        let subcommands = subcommands::all();
+        let documented = subcommands.iter().flat_map(Command::get_arguments).map(form);
+        let parsed = subcommand_flags().chain(rpc::arguments()).map(|arg| form(&arg));
+        assert_eq!(BTreeSet::from_iter(documented), BTreeSet::from_iter(parsed));
+    }
 }

@@ -33,6 +33,7 @@ mod rejoin_wait;
 mod request;
 mod rotate;
 mod serf_form;
+mod subcommands;
 mod survey;
 mod unsaved;
 

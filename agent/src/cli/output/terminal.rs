@@ -160,6 +160,17 @@ impl<'a> Terminal<'a> {
         self.broken = true;
     }
 
+    /// Writes help that the user has asked for. Programs get it on stderr, as from Serf. If stderr is a terminal, it
+    /// goes to stdout, so that `-help | less` works.
+    pub fn requested_help(&mut self, text: &str) {
+        if self.shows_hints {
+            let written = self.out.write_all(printable::lines(text).as_bytes());
+            self.record_write_result(written);
+        } else {
+            self.help(text);
+        }
+    }
+
     /// Writes text to stderr. Control characters are escaped as by [`Terminal::line`]. Errors are ignored.
     pub fn help(&mut self, text: &str) {
         self.draw(&printable::lines(text));
