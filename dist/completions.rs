@@ -25,7 +25,7 @@ const WORDS: [(&str, &str); 4] = [
     ("handlers", "list run"),
     (
         "keys",
-        "install use remove list export rotate hosts trust renew token",
+        "install use remove list export recover rotate hosts trust renew token",
     ),
     ("service", "install uninstall run"),
     ("snapshot", "inspect export"),

@@ -161,6 +161,26 @@ fn bash_completes_flags_with_one_dash_or_two_and_their_values() {
     }
 }
 
+#[test]
+fn bash_completes_every_subcommand_of_keys_and_its_flags() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let commands = fyrd_agent::cli::commands();
+    let (name, script) = &completions::all(&commands)[0];
+    let path = folder.path().join(name);
+    fs::write(&path, script).expect("the script");
+
+    let keys = commands.iter().find(|command| command.get_name() == "keys");
+    for subcommand in keys.expect("the command").get_subcommands() {
+        let name = subcommand.get_name();
+        assert_eq!(offered(&path, &["fyrd", "keys", name]), name);
+        let flags = offered(&path, &["fyrd", "keys", name, "-"]);
+        for flag in subcommand.get_arguments() {
+            let flag = format!("-{}", flag.get_id());
+            assert!(flags.split(' ').any(|offered| offered == flag), "{flag}: {flags}");
+        }
+    }
+}
+
 /// The completions name values of their own, which the program has to take.
 #[test]
 fn completed_values_are_taken() {
