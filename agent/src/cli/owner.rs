@@ -26,9 +26,9 @@ pub(super) fn define() -> Command {
              not answer, is isolated or has not reached a seed yet; no candidate is alive; or there is no \
              quorum. The reason is printed to stderr.\n\n\
              An agent that restarts with live members in its snapshot names no owner until it reaches \
-             another member. If they are all gone for good, run 'fyrd join' with this host's own address \
-             to end the wait. Do not do that during a network outage, because jobs would then have two \
-             owners.",
+             another member. If they are all gone for good, remove its retry_join seeds and restart it. Then run \
+             'fyrd join' with its own bind address, and wait up to a minute. Do not do that during a network \
+             outage, because jobs would then have two owners.",
         )
         .after_help(
             "# In the crontab of every host: run the backup on only one of them\n\
