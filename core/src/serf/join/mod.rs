@@ -392,7 +392,7 @@ impl Dialer {
                 vec![member.contact()]
             }
             Dial::Pinger(member) => {
-                info!(target: "serf", "No other member is known, but {member} pinged this node; joining it");
+                info!(target: "serf", "No other live member is known, but {member} pinged this node; joining it");
                 vec![member.contact()]
             }
             Dial::Seed {
