@@ -54,6 +54,10 @@ const SMALL_PING_BYTES: usize = 96;
 /// The size of the padded TCP ping. It fills several segments, and is below the 8 KiB that Fyrd accepts for a ping.
 const PADDED_TCP_PING_BYTES: usize = 4000;
 
+/// A padded ping has stalled if the target ends it this much later than it has answered the small one. A Fyrd agent
+/// waits at least a second for a request, but may give up before this node's timeout.
+const PADDED_TCP_STALL: Duration = Duration::from_millis(500);
+
 // Diagnostic pings use sequence numbers and exchange ids from these values on. The failure detector counts
 // its own up from 1, so they do not collide.
 const MEMBER_SEQ_BASE: u32 = 0xe000_0000;
@@ -121,6 +125,18 @@ impl RunningPing {
             && matches!(self.report.tcp, TcpResult::Answered(_))
             && self.report.full_udp.is_some()
             && !self.report.has_packet_loss()
+    }
+
+    /// True if this failure of the padded TCP ping shows that its segments were dropped. A handshake has only small
+    /// packets, so a failure to connect says nothing about the MTU.
+    fn is_stall(&self, now: Time, cause: Cause) -> bool {
+        match (cause, &self.report.tcp) {
+            (Cause::Stalled, _) => true,
+            (Cause::Closed | Cause::Reset, &TcpResult::Answered(small)) => {
+                now.since(self.tcp_started_at) >= small + PADDED_TCP_STALL
+            }
+            _ => false,
+        }
     }
 
     fn into_report(self) -> PingReport {
@@ -325,6 +341,7 @@ impl Endpoint {
                 let message = ping_message(&own, &ping, MEMBER_SEQ_BASE);
                 self.send_tcp_ping(id, ping.report.to, encode_padded(&message, PADDED_TCP_PING_BYTES));
                 ping.tcp_stage = TcpStage::PaddedSent;
+                ping.tcp_started_at = self.now;
                 self.pings.running.insert(id, ping);
             } else {
                 let report = Box::new(ping.into_report());
@@ -438,8 +455,8 @@ impl Endpoint {
         };
         if ping.tcp_stage == TcpStage::PaddedSent {
             ping.tcp_stage = TcpStage::PaddedEnded;
-            // A handshake has only small packets, so a failure to connect says nothing about the MTU.
-            ping.report.has_padded_tcp_stalled = reply.is_err_and(|failure| failure.cause == Cause::Stalled);
+            ping.report.has_padded_tcp_stalled =
+                reply.is_err_and(|failure| ping.is_stall(now, failure.cause));
             return;
         }
 

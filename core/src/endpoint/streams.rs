@@ -119,11 +119,11 @@ impl Endpoint {
         to: SocketAddr,
         reply: Result<Option<Received>, Failure>,
     ) {
+        self.now = now;
         if Pings::is_ping_exchange(id) {
             self.finish_tcp_ping(now, id, reply);
             return;
         }
-        self.now = now;
         if KeyProber::is_probe_exchange(id) {
             self.handle_key_probe_reply(id, reply);
             return;

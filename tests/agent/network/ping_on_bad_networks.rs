@@ -112,6 +112,21 @@ fn ping_diagnoses_each_network_fault_on_the_path_to_a_serf_member() {
     c.cli(&["ping", "-all"]).success();
 }
 
+/// Unlike Serf, this target gives up on the request before the sender's timeout.
+#[test]
+#[ignore = "root"]
+fn ping_reports_dropped_full_size_segments_on_the_path_to_a_fyrd_agent() {
+    let network = network(2);
+    let a = builder(&network, 0, Kind::Fyrd, "a").start();
+    let b = builder(&network, 1, Kind::Fyrd, "b").start();
+    network.ip(0, "link set eth0 gso_max_segs 1");
+    expect_ping(&a, &b.address(), 0, &[]);
+
+    set_firewall_rule(&network, 1, "ip length > 1450 drop");
+
+    expect_ping(&a, &b.address(), 2, &["mtu"]);
+}
+
 fn advice(result: &Value) -> &str {
     result["problems"][0]["advice"].as_str().expect("advice")
 }

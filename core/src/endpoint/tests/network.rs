@@ -27,6 +27,8 @@ pub struct Network {
     pub filter: fn(&mut Datagram) -> bool,
     /// Decides which dials fail. Tunnels are not affected.
     pub dial_filter: DialFilter,
+    /// The time that passes before a dial fails.
+    pub dial_failure_delay: Duration,
     /// All datagrams that were sent, including lost ones.
     pub sent: Vec<Datagram>,
     /// The outputs that the network does not carry out, each with the number of its host.
@@ -63,6 +65,7 @@ impl Network {
             endpoints: configs.into_iter().map(start).collect(),
             filter: |_| true,
             dial_filter: |_| None,
+            dial_failure_delay: Duration::ZERO,
             sent: Vec::new(),
             outputs: Vec::new(),
             tunnels: BTreeMap::new(),
@@ -171,6 +174,8 @@ impl Network {
                 ..
             } => {
                 if let Some(cause) = (self.dial_filter)(&bytes) {
+                    self.now += self.dial_failure_delay;
+                    let now = self.now;
                     let failure = Failure::new(cause, "i/o timeout");
                     self.host(host).handle_dialled(now, id, to, Err(failure));
                     return;

@@ -93,16 +93,20 @@ fn fail_large_dial(bytes: &[u8], cause: Cause) -> Option<Cause> {
 }
 
 #[test]
-fn only_a_padded_tcp_ping_that_connects_and_times_out_is_reported() {
-    let cases: [(DialFilter, bool); 4] = [
-        (|bytes| fail_large_dial(bytes, Cause::Stalled), true),
-        (|bytes| fail_large_dial(bytes, Cause::Unanswered), false),
-        (|bytes| fail_large_dial(bytes, Cause::Closed), false),
-        (|_| None, false),
+fn only_a_padded_tcp_ping_that_connects_and_times_out_at_either_end_is_reported() {
+    let cases: [(DialFilter, u64, bool); 7] = [
+        (|bytes| fail_large_dial(bytes, Cause::Stalled), 0, true),
+        (|bytes| fail_large_dial(bytes, Cause::Closed), 1000, true),
+        (|bytes| fail_large_dial(bytes, Cause::Reset), 1000, true),
+        (|bytes| fail_large_dial(bytes, Cause::Closed), 400, false),
+        (|bytes| fail_large_dial(bytes, Cause::Reset), 0, false),
+        (|bytes| fail_large_dial(bytes, Cause::Unanswered), 1000, false),
+        (|_| None, 0, false),
     ];
     let mut network = three_members();
-    for (row, (dial_filter, has_stalled)) in cases.into_iter().enumerate() {
+    for (row, (dial_filter, delay_ms, has_stalled)) in cases.into_iter().enumerate() {
         network.dial_filter = dial_filter;
+        network.dial_failure_delay = Duration::from_millis(delay_ms);
         let (report, _) = ping(&mut network, &member("n2"));
         assert_eq!(
             (report.has_padded_tcp_stalled, report.tcp),
