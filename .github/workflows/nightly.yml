@@ -44,6 +44,29 @@ jobs:
           name: operator-campaign-logs
           path: target/tmp/operator-campaign-*
 
+  # Each crate's coverage, and the functions that never ran. The agent tests need Debian's packages, and namespaces.
+  coverage:
+    runs-on: ubuntu-latest
+    container:
+      image: debian:bookworm
+      options: --privileged --init --shm-size=2g
+    timeout-minutes: 180
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev python3
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@1.95
+        with:
+          components: llvm-tools
+      - run: tests/run coverage
+      - uses: actions/upload-artifact@v6
+        if: ${{ !cancelled() }}
+        with:
+          name: coverage
+          path: |
+            target/coverage/results/*.txt
+            target/coverage/results/*.log
+            target/coverage/results/lcov.info
+
   # Advisories appear without a commit.
   advisories:
     runs-on: ubuntu-latest

@@ -468,3 +468,63 @@ fn ci_fails_if_an_ipv6_test_fails_or_none_runs() {
         assert!(!succeeds && said.contains("test result"), "{said}");
     }
 }
+
+#[test]
+fn no_root_deselects_only_the_root_tier() {
+    let sandbox = Sandbox::new("");
+    sandbox.test(Some(", root"), "false");
+
+    let (said, succeeds) = sandbox.run("--no-root agent a:: b::plain");
+    assert!(
+        !succeeds && said.contains("no test has a name with: a::\n"),
+        "{said}"
+    );
+    assert!(said.ends_with("1 passed, 1 failed, 0 skipped\n"), "{said}");
+}
+
+/// A sandbox for `tests/coverage/run`, with stubs for the tools. The tests of each part run this script.
+fn coverage_sandbox(tests: &str) -> Sandbox {
+    let sandbox = Sandbox::new("");
+    sandbox.copy(&["tests/coverage/run", "tests/support/reuse_dependencies.sh"]);
+    sandbox.write("rustc", "#!/bin/sh\necho ./lib\n");
+    sandbox.write("bin/llvm-cov", "#!/bin/sh\n");
+    sandbox.write("bin/llvm-profdata", "#!/bin/sh\n");
+    sandbox.write("tests/coverage/report", "#!/bin/sh\necho the report\n");
+    sandbox.write(
+        "target/coverage/build/debug/fyrd",
+        "#!/bin/sh\n: >\"$LLVM_PROFILE_FILE\"\n",
+    );
+    let tests = format!("#!/bin/sh\n[ \"$3\" != --no-run ] || exit 0\n{tests}\n");
+    sandbox.write("cargo", &tests);
+    sandbox.write("tests/run", &tests);
+    sandbox
+}
+
+#[test]
+fn coverage_runs_the_named_parts_with_their_own_filters() {
+    for (arguments, expected) in [
+        ("slow a:: b:: agent", "slow a:: b::\n--no-root agent\n"),
+        ("agent a::", "--no-root agent a::\n"),
+    ] {
+        let sandbox = coverage_sandbox("echo \"$*\" >>calls");
+        let (said, succeeds) = sandbox.run_script("tests/coverage/run", arguments);
+        assert!(succeeds, "{said}");
+        let calls = fs::read_to_string(sandbox.directory.path().join("calls"));
+        assert_eq!(calls.expect("the calls"), expected);
+    }
+}
+
+#[test]
+fn coverage_reports_despite_failures_and_tolerates_only_those_of_some_agent_tests() {
+    for (part, passed, must_succeed) in [
+        ("cargo", 9, false),
+        ("slow", 9, false),
+        ("agent", 0, false),
+        ("agent", 9, true),
+    ] {
+        let sandbox = coverage_sandbox(&format!("echo '{passed} passed, 1 failed, 0 skipped'; exit 1"));
+        let (said, succeeds) = sandbox.run_script("tests/coverage/run", part);
+        assert!(said.contains("the report\n"), "{part}: {said}");
+        assert_eq!(succeeds, must_succeed, "{part}: {said}");
+    }
+}
