@@ -1,1 +1,1 @@
-"""Real agents in network namespaces of their own, for `benches/versus`. Linux, Python 3.9 and msgpack."""
+"""What the benchmarks share: real agents in network namespaces, options and results. Linux, Python 3.9 and msgpack."""

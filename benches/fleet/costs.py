@@ -127,7 +127,6 @@ def run(binaries: dict[str, str], count: int, limit: float, directory: Path) -> 
             network.close()
         for key, value in results[name].items():
             samples.add(name, key, value)
-    about["load at the end"] = round(os.getloadavg()[0], 2)
     text = table(results)
     print(text, flush=True)
     figures.write(directory, f"costs-{count}", about, samples, text)

@@ -6,6 +6,7 @@ import platform
 import statistics
 import subprocess
 import time
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 OURS, THEIRS = "fyrd", "serf"
@@ -79,6 +80,10 @@ class Samples:
     def add(self, contender: str, key: str, value: float) -> None:
         self.values.setdefault(contender, {}).setdefault(key, []).append(round(value, 4))
 
+    def extend(self, contender: str, key: str, values: Iterable[float]) -> None:
+        for value in values:
+            self.add(contender, key, value)
+
     def note(self, text: str) -> None:
         """Adds a note for the reader of the table, for example that a row could not be measured."""
         self.notes.append(text)
@@ -122,6 +127,12 @@ def table(samples: Samples, contenders: list[str]) -> str:
     return "\n".join([*head, *(text for text in lines if text)])
 
 
+def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """A table whose first column has the names of the rows, and whose other columns have numbers."""
+    first, *others = (f"| {' | '.join(cells)} |" for cells in (head, *rows))
+    return "\n".join([first, "|---|" + "---:|" * (len(head) - 1), *others])
+
+
 def first_line(*command: str) -> str:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     return (done.stdout or done.stderr).strip().split("\n")[0] or "unknown"
@@ -156,6 +167,7 @@ def storage(directory: Path) -> dict[str, object]:
 
 def write(folder: Path, name: str, about: dict[str, object], samples: Samples, text: str) -> None:
     """Writes a file for people, and a file with all samples for programs."""
+    about = {**about, "load at the end": round(os.getloadavg()[0], 2)}
     folder.mkdir(parents=True, exist_ok=True)
     described = "\n".join(f"- {key}: {value}" for key, value in about.items())
     notes = "".join(f"\n- {note}" for note in samples.notes)

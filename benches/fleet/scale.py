@@ -139,7 +139,6 @@ def run(binary: str, count: int, group: int, minutes: float, results: Path) -> N
     finally:
         cluster.stop()
         network.close()
-    about["load at the end"] = round(os.getloadavg()[0], 2)
     samples = figures.Samples()
     for name, value in out.items():
         samples.add(figures.OURS, name, value)
