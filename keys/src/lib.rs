@@ -1,7 +1,8 @@
 //! Keys, keyring and packet encryption, wire compatible with memberlist.
 //!
-//! This crate contains all Fyrd code that touches key bytes. It has no sockets and no clock, and nonces come from the
-//! caller.
+//! All of Fyrd's encryption is in this crate. It has no sockets and no clock, and nonces come from the caller. Other
+//! crates handle key bytes too, to read, send and print keys: see the callers of [`Key::parse`], [`Key::to_text`] and
+//! [`Key::to_wire`], and docs/internals/keyring.md#keys.
 //!
 //! - [`Key`] is typed by its [`Cipher`]: AES-GCM, written as plain base64 as Serf does, or ChaCha20-Poly1305,
 //!   written `chacha20poly1305:BASE64`.
@@ -10,8 +11,12 @@
 //! - [`PeerKeys`] remembers which key last decrypted a packet of a peer, so that this key is tried first.
 //! - [`mod@file`] loads and saves the keyring file.
 //! - [`HostKey`] is the key pair of this host, and [`KnownHosts`] are the public keys of others.
+//!
+//! The crate also holds the general code for private files, which the snapshot, the configuration and templates share:
+//!
 //! - [`text`] decodes text files in the encodings that editors use.
-//! - [`replace`] replaces a file so that a crash leaves either the old content or the new.
+//! - [`replace`] replaces a file so that a crash leaves either the old content or the new, and sets its permissions.
+//! - `access` reads and sets access control lists, on Windows.
 //!
 //! The wire format is described in [`packet`].
 //!
