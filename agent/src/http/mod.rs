@@ -1,8 +1,6 @@
 //! Metrics, health, members and events of an agent over HTTP/1.1, read-only (docs/interfaces.md#http).
 //!
-//! The server runs only if -http-addr is given. Without the feature `http`, only the statistics remain.
-
-mod statistics;
+//! The server runs only if -http-addr is given.
 
 mod auth;
 mod body;
@@ -17,6 +15,7 @@ mod params;
 mod route;
 mod server;
 mod states;
+mod statistics;
 mod text_format;
 mod unready_since;
 

@@ -479,7 +479,6 @@ fn an_answer_from_a_new_member_does_not_end_a_query_early() {
     assert_eq!((report.responses, report.nodes), (4, 4));
 }
 
-/// The campaign found this with seed 1066: a restarted host answered before the asker had met it.
 #[test]
 fn answers_from_unknown_hosts_do_not_end_a_query_early() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 3, 0);
