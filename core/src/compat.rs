@@ -79,23 +79,23 @@ impl Swim {
     }
 
     pub fn visit(&mut self, cx: &mut Context<'_>, gateway: Option<SocketAddr>) {
-        self.use_gateway(cx, gateway);
+        self.address_mut().use_gateway(cx, gateway);
     }
 
     pub fn is_waiting(&self) -> bool {
-        self.lacks_address()
+        self.address().lacks_address()
     }
 
     pub fn doubt_address(&mut self, knows_gateway: bool) {
-        self.require_check_before_join(knows_gateway);
+        self.address_mut().require_check_before_join(knows_gateway);
     }
 
     pub fn via(&self) -> Option<&GuestAllocations> {
-        self.gateway_client()
+        self.address().gateway_client()
     }
 
     pub fn via_mut(&mut self) -> Option<&mut GuestAllocations> {
-        self.gateway_client_mut()
+        self.address_mut().gateway_client_mut()
     }
 
     pub fn note_carrier(&mut self, cx: &mut Context<'_>, gateway: SocketAddr, is_open: bool) {
@@ -103,7 +103,7 @@ impl Swim {
     }
 
     pub fn take_home(&mut self) -> Option<AnnouncedAddr> {
-        self.take_address_change()
+        self.address_mut().take_new_address()
     }
 
     pub fn send_back(
@@ -116,7 +116,7 @@ impl Swim {
     }
 
     pub fn send_guests_away(&mut self, cx: &mut Context<'_>, is_ending: bool) {
-        self.set_gateway_draining(cx, is_ending);
+        self.gateway_mut().send_away(cx, is_ending);
     }
 
     pub fn nearby(&self) -> &Nearby {

@@ -149,7 +149,8 @@ impl Node {
             }
             Input::Inside { addr, tag } => self.set_internal_tag(now, tags::INSIDE, format!("{addr}/{tag}")),
             Input::GatewayEnds(is_ending) => {
-                swim.set_gateway_draining(&mut self.shared.at(now, serf), is_ending);
+                swim.gateway_mut()
+                    .send_away(&mut self.shared.at(now, serf), is_ending);
             }
             Input::Opened { port, result } => {
                 swim.gateway_mut().note_opened(port, result);
@@ -167,12 +168,15 @@ impl Node {
                 let cx = &mut self.shared.at(now, serf);
                 swim.gateway_mut().hold_stream(cx, port, id, from, message);
             }
-            Input::Via(gateway) => swim.use_gateway(&mut self.shared.at(now, serf), gateway),
+            Input::Via(gateway) => swim
+                .address_mut()
+                .use_gateway(&mut self.shared.at(now, serf), gateway),
             Input::Carrier { gateway, is_open } => {
                 swim.set_tunnel_open(&mut self.shared.at(now, serf), gateway, is_open);
             }
             Input::MayNeedGateway => {
-                swim.require_check_before_join(serf.remembers_gateway());
+                swim.address_mut()
+                    .require_check_before_join(serf.remembers_gateway());
             }
             Input::Site(settings) => swim.enable_sites(&mut self.shared.at(now, serf), settings),
             Input::Store(status) => {

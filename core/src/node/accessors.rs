@@ -161,11 +161,11 @@ impl Node {
     /// True once a send to another host has failed because the socket is bound to a loopback address.
     #[doc(hidden)]
     pub fn is_confined_to_loopback(&self) -> bool {
-        self.swim.is_confined_to_loopback()
+        self.shared.is_confined_to_loopback
     }
 
     pub(crate) fn note_confined_to_loopback(&mut self) {
-        self.swim.note_confined_to_loopback();
+        self.shared.is_confined_to_loopback = true;
     }
 
     /// Whether another node with this node's name has answered a ping; `None` while that check is pending.

@@ -27,7 +27,7 @@ impl Node {
     /// Returns true while this node is still waiting for an address, or a gateway port, that it can announce.
     #[doc(hidden)]
     pub fn awaits_first_address(&self) -> bool {
-        self.swim.lacks_address()
+        self.swim.address().lacks_address()
     }
 
     /// Starts monitoring whether members can still reach this node's address.
@@ -68,7 +68,7 @@ impl Node {
     /// Announces this node's address if it has changed. A host behind NAT that keeps its gateway port
     /// announces only its new local address, in a tag.
     pub(super) fn announce_address_change(&mut self, now: Time) {
-        if let Some((addr, port)) = self.swim.take_address_change() {
+        if let Some((addr, port)) = self.swim.address_mut().take_new_address() {
             self.update_guest_tag();
             let meta = self.encode_tags(&self.tags);
             self.shared.move_to((addr, port));

@@ -142,7 +142,8 @@ impl Node {
         }
         self.output_hold.begin_leave();
         self.swim
-            .set_gateway_draining(&mut self.shared.at(now, &mut self.serf), true);
+            .gateway_mut()
+            .send_away(&mut self.shared.at(now, &mut self.serf), true);
         self.swim.begin_leave(&mut self.shared.at(now, &mut self.serf));
         if self.serf.is_losing_name_vote() {
             self.leave_unannounced(now, command);

@@ -22,7 +22,7 @@ impl Node {
 
     pub(crate) fn join_after_lockout(&mut self, now: Time, id: CommandId, host: SocketAddr) {
         // The gateway has ignored this guest's refreshes, whose backoff may now outlast the join.
-        if let Some(allocations) = self.swim.gateway_client_mut() {
+        if let Some(allocations) = self.swim.address_mut().gateway_client_mut() {
             allocations.refresh_now(&mut self.shared.at(now, &mut self.serf));
         }
         self.serf.join_after_lockout(now, id, host);

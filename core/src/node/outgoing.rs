@@ -46,7 +46,7 @@ impl Node {
     /// While UDP is blocked, a guest reaches its gateway through a TCP tunnel. Returns the next datagram that
     /// tests whether UDP works again. It bypasses [`Node::poll_effect`], whose caller would use the tunnel.
     pub(crate) fn poll_udp_test(&mut self) -> Option<PathTest> {
-        let (to, plain) = self.swim.gateway_client_mut()?.take_udp_visit()?;
+        let (to, plain) = self.swim.address_mut().gateway_client_mut()?.take_udp_visit()?;
         let by = Egress::Udp;
         Some(PathTest { by, to, plain })
     }

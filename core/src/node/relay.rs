@@ -24,7 +24,7 @@ impl Node {
     /// The gateway that this node uses, and whether this node still waits for a port there. `None` if this
     /// node needs no gateway.
     pub fn via(&self) -> Option<(Option<SocketAddr>, bool)> {
-        let via = self.swim.gateway_client()?;
+        let via = self.swim.address().gateway_client()?;
         Some((via.gateway(), via.is_waiting()))
     }
 
@@ -74,6 +74,7 @@ impl Node {
     /// change of the id requests a new connection.
     pub(crate) fn wanted_tunnels(&self) -> impl Iterator<Item = (SocketAddr, Option<u32>)> + Clone {
         self.swim
+            .address()
             .gateway_client()
             .into_iter()
             .flat_map(GuestAllocations::carriers)
@@ -81,7 +82,7 @@ impl Node {
 
     /// Returns true if this guest accepts a datagram from `source` that the host `by` has relayed.
     pub(crate) fn accept_relayed(&mut self, now: Time, by: SocketAddr, source: SocketAddr) -> bool {
-        let via = self.swim.gateway_client_mut();
+        let via = self.swim.address_mut().gateway_client_mut();
         via.is_some_and(|via| via.note_passed(now, by, source))
     }
 }

@@ -8,7 +8,10 @@
 
 mod alive;
 mod failures;
+mod inputs;
 mod partitions;
+mod probes;
+mod refusals;
 mod withdrawal;
 
 use std::net::SocketAddr;
@@ -38,8 +41,8 @@ pub struct Liveness {
     pub returns: ReturnChecks,
     pub accusations: Accusations,
     pub isolation: Isolation,
-    pub after_partition: AfterPartition,
-    pub after_outage: AfterOutage,
+    after_partition: AfterPartition,
+    after_outage: AfterOutage,
     /// An old address at which members still list this node, but no agent answers to its name. The path layer
     /// takes it, and announces the move.
     pub vacated_addr: Option<SocketAddr>,
@@ -63,6 +66,19 @@ impl Liveness {
             vacated_addr: None,
             is_catching_up: false,
         }
+    }
+
+    /// The name and the length of each table and queue.
+    pub fn lengths(&self) -> [(&'static str, usize); 6] {
+        let (disputes, moved) = self.disputes.len();
+        [
+            ("swim members", self.view.members.len()),
+            ("swim broadcasts", self.view.sender.queue.len()),
+            ("suspicions", self.suspects.len()),
+            ("looks at addresses", disputes),
+            ("members asked after a cut", self.after_partition.len()),
+            ("moved members", moved),
+        ]
     }
 
     /// Returns true if this node has announced its leave. After that, it no longer refutes accusations.

@@ -162,6 +162,9 @@ pub struct Shared {
     /// The number of push/pulls that this node has started, by reason.
     syncs: BTreeMap<SyncReason, u64>,
     pub(crate) path_tests: Outbox<PathTest>,
+    /// True once a send to another host has failed because the socket is bound to a loopback address. The
+    /// driver has logged that, so warnings that would blame the network are omitted.
+    pub(crate) is_confined_to_loopback: bool,
 }
 
 impl Shared {
@@ -177,6 +180,7 @@ impl Shared {
             measures: SwimMeasures::default(),
             syncs: BTreeMap::new(),
             path_tests: Outbox::default(),
+            is_confined_to_loopback: false,
         }
     }
 
@@ -193,6 +197,7 @@ impl Shared {
             measures: &mut self.measures,
             syncs: &mut self.syncs,
             path_tests: &mut self.path_tests,
+            is_confined_to_loopback: self.is_confined_to_loopback,
             delegate,
         }
     }
@@ -252,6 +257,7 @@ pub struct Context<'a> {
     measures: &'a mut SwimMeasures,
     syncs: &'a mut BTreeMap<SyncReason, u64>,
     path_tests: &'a mut Outbox<PathTest>,
+    is_confined_to_loopback: bool,
     /// The layer above SWIM. Packets are sent through it.
     delegate: &'a mut dyn Delegate,
 }

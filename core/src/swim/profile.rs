@@ -277,9 +277,13 @@ impl Profile {
 
     /// The maximum suspicion timeout in a cluster of this size.
     pub fn longest_suspicion(&self, members: usize) -> Duration {
-        let mult = self.suspicion_mult;
+        self.suspicion_bounds(members, self.probe_interval).1
+    }
+
+    /// The shortest and the longest suspicion timeout, if members are probed at this interval.
+    pub(crate) fn suspicion_bounds(&self, members: usize, interval: Duration) -> (Duration, Duration) {
         let max_mult = self.suspicion_max_timeout_mult;
-        suspicion_bounds(mult, max_mult, members, self.probe_interval).1
+        suspicion_bounds(self.suspicion_mult, max_mult, members, interval)
     }
 
     /// The keys that operators tune. Keys of the table `serf` are written `serf.KEY`.

@@ -184,6 +184,16 @@ impl View {
             .broadcast(Subject::Member(id), None, |out| suspect.encode(out));
     }
 
+    /// Broadcasts that a member has failed or left. A failure is a priority update.
+    pub fn broadcast_dead(&mut self, cx: &Context<'_>, id: NodeId, dead: &Dead<'_>) {
+        self.repair.note_change(cx.now);
+        let queue = &mut self.sender.queue;
+        let handle = queue.write(Subject::Member(id), None, |out| dead.encode(out));
+        if dead.from != dead.node {
+            queue.mark_priority(handle);
+        }
+    }
+
     /// Records that a peer has gossiped a known update about a member. This node then retransmits its own
     /// broadcast about the member fewer times.
     pub fn note_duplicate(&mut self, cx: &Context<'_>, id: NodeId) {

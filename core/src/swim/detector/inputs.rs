@@ -98,23 +98,15 @@ impl Detector {
             _ if is_own => {}
             Some(Purpose::Probe) => self.prober.handle_ack(cx, liveness, from, ack),
             Some(Purpose::Relay(_)) => answers::end_relay(cx, &mut liveness.view, ack.seq_no, true),
-            Some(Purpose::Suspect(id)) => liveness.suspects.handle_ack(id, ack.seq_no),
-            Some(Purpose::Address(id)) => liveness.disputes.handle_ack(cx, &liveness.view.members, id),
-            Some(Purpose::Return(id)) => liveness.note_reached(cx, id),
-            Some(Purpose::AfterPartition) => {
-                let members = &liveness.view.members;
-                if let Some(facts) = liveness.after_partition.handle_ack(cx, members, ack.seq_no) {
-                    sync(cx, members, SyncReason::AfterPartition, Peer::Member(&facts));
-                }
-            }
-            Some(Purpose::AfterOutage) => {
-                if let Some(peer) = liveness.after_outage.handle_ack(cx, &mut liveness.view, ack) {
-                    sync(
-                        cx,
-                        &liveness.view.members,
-                        SyncReason::MissingEvents,
-                        Peer::Member(&peer),
-                    );
+            Some(
+                Purpose::Suspect(_)
+                | Purpose::Address(_)
+                | Purpose::Return(_)
+                | Purpose::AfterPartition
+                | Purpose::AfterOutage,
+            ) => {
+                if let Some((reason, peer)) = liveness.handle_ack(cx, ack) {
+                    sync(cx, &liveness.view.members, reason, Peer::Member(&peer));
                 }
             }
             Some(Purpose::MoveNotice) => self.move_notices.handle_ack(cx, &liveness.view.members, ack),
@@ -269,14 +261,6 @@ impl Detector {
             Some(Purpose::Probe) => self
                 .prober
                 .handle_stream_ping_result(cx, liveness, seq_no, answer),
-            Some(Purpose::Suspect(id)) => liveness.suspects.handle_check_result(cx, id, seq_no, &answer),
-            Some(Purpose::Control(id, round)) => {
-                cx.pending_requests.close(seq_no);
-                liveness.handle_control_result(cx, id, round, &answer);
-            }
-            Some(Purpose::Address(id)) if matches!(answer, StreamPingResult::Ack) => {
-                liveness.disputes.handle_ack(cx, &liveness.view.members, id);
-            }
             Some(Purpose::Join(id, to, name)) => {
                 cx.pending_requests.close(seq_no);
                 self.joins.handle_ping_result(
@@ -287,7 +271,7 @@ impl Detector {
                     (answer, accepts_ranges),
                 );
             }
-            _ => {}
+            _ => liveness.handle_stream_ping_result(cx, seq_no, &answer),
         }
     }
 }

@@ -176,18 +176,9 @@ impl Detector {
 
     /// The name and the length of each table and queue.
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
-        let liveness = &self.liveness;
-        let (disputes, moved) = liveness.disputes.len();
-        [
-            ("swim members", self.members().len()),
-            ("swim broadcasts", liveness.view.sender.queue.len()),
-            ("suspicions", liveness.suspects.len()),
-            ("looks at addresses", disputes),
-            ("members asked after a cut", liveness.after_partition.len()),
-            ("moved members", moved),
+        self.liveness.lengths().into_iter().chain([
             ("running joins", self.joins.len()),
             ("members told of a move", self.move_notices.count()),
-        ]
-        .into_iter()
+        ])
     }
 }

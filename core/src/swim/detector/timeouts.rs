@@ -10,8 +10,7 @@ use super::Detector;
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::formulas::push_pull_interval;
 use crate::swim::members::{Members, Record, State};
-use crate::swim::probe::answers;
-use crate::swim::suspects::reminders;
+use crate::swim::probe::{Scope, answers};
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
 use crate::swim::{Context, SyncReason};
@@ -31,12 +30,12 @@ impl Detector {
             Timer::ProbeDeadline(seq_no) => prober.handle_deadline(cx, liveness, seq_no),
             Timer::LateAck(seq_no) => prober.handle_late_ack(cx, seq_no),
             Timer::Relay(seq_no) => answers::end_relay(cx, &mut liveness.view, seq_no, false),
-            Timer::Suspicion(id) => liveness.handle_suspicion_timeout(cx, id),
-            Timer::PingSuspect(id) => reminders::send(cx, &liveness.view, &liveness.suspects, id),
-            Timer::Evidence(id) => liveness.tick_evidence(cx, id),
-            Timer::Dispute(id) => liveness.tick_dispute(cx, id),
-            Timer::Return(id) => liveness.returns.tick(cx, &liveness.view.members, id),
-            Timer::AfterPartition => liveness.tick_recovery(cx),
+            Timer::Suspicion(_)
+            | Timer::PingSuspect(_)
+            | Timer::Evidence(_)
+            | Timer::Dispute(_)
+            | Timer::Return(_)
+            | Timer::AfterPartition => liveness.handle_timer(cx, timer),
             Timer::Gossip => self.tick_gossip(cx),
             Timer::Eager => {
                 let view = &mut liveness.view;
@@ -50,7 +49,7 @@ impl Detector {
                 self.gaps.handle_timeout(cx, &view.members, &mut view.repair);
             }
             Timer::MoveNotice => self.move_notices.tick(cx, &liveness.view.members),
-            Timer::SiteProbe => prober.tick_site(cx, liveness),
+            Timer::SiteProbe => prober.tick(cx, liveness, Scope::Site),
             Timer::Crossing => {
                 let View { sender, members, .. } = &mut liveness.view;
                 sender.crossing.tick(cx, members);
@@ -69,7 +68,7 @@ impl Detector {
     /// Begins the next probe. Called once in each probe interval.
     pub fn tick_probe(&mut self, cx: &mut Context<'_>) {
         self.reply_cache.expire(cx, &self.liveness.view.members);
-        self.prober.tick(cx, &mut self.liveness);
+        self.prober.tick(cx, &mut self.liveness, Scope::All);
     }
 
     /// Sends the next round of gossip. Called once in each gossip interval.

@@ -12,7 +12,9 @@ use tracing::debug;
 use super::{full_list, ranges};
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
 use crate::swim::pending::Exchange;
+use crate::swim::view::View;
 use crate::swim::{Context, SyncReason};
+use crate::wire::message::Ack;
 
 /// Selects the peer of a push/pull.
 #[derive(Clone, Copy)]
@@ -49,6 +51,22 @@ pub fn sync(cx: &mut Context<'_>, members: &Members, reason: SyncReason, peer: P
     }
     let plain = ranges::anonymous_ping(cx.pending_requests.next_seq_no());
     cx.dial(Exchange::Offer(peer), to, plain, cx.config.profile.tcp_timeout);
+}
+
+/// Starts a push/pull with a member whose ack shows that its state differs from this node's.
+///
+/// During a burst of events, all digests differ, so they do not show whether events are missing. That is why this node
+/// also starts a push/pull when it may have missed events.
+pub fn sync_if_digest_differs(cx: &mut Context<'_>, view: &mut View, peer: &Arc<Facts>, ack: &Ack<'_>) {
+    let reason = if view.repair.compare(cx, &mut view.members, ack.digest) {
+        SyncReason::Digest
+    } else if ack.is_from_fyrd() && cx.delegate.is_exchange_due() {
+        SyncReason::MissingEvents
+    } else {
+        return;
+    };
+    debug!(target: "memberlist", "The state of {} differs from this node's", peer.name);
+    sync(cx, &view.members, reason, Peer::Member(peer));
 }
 
 fn choose(cx: &mut Context<'_>, members: &Members, peer: Peer<'_>) -> Option<Arc<Facts>> {

@@ -1,9 +1,8 @@
-//! Applies suspect and dead messages: starts and confirms suspicions, declares members failed, and refutes
-//! accusations (such messages) against this node.
+//! The life of a suspicion: an accusation begins or confirms it, and its timeout or a dead message ends it. An accusation
+//! against this node is refuted.
 //!
-//! See [`crate::swim::liveness`] for the term *refusal*. See [`crate::swim`] for the terms *site* and *withdrawn*.
+//! See [`crate::swim`] for the terms *accusation*, *site* and *withdrawn*.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,72 +10,16 @@ use tracing::{info, warn};
 
 use super::Liveness;
 use crate::swim::Context;
-use crate::swim::formulas::{expected_confirmations, suspicion_bounds};
-use crate::swim::gossip::queue::Subject;
+use crate::swim::formulas::expected_confirmations;
 use crate::swim::members::{NodeId, State, may_accuse};
-use crate::swim::pending::StreamPingResult;
-use crate::swim::suspects::evidence;
 use crate::swim::suspects::outages::DetectionTimes;
 use crate::swim::suspects::reminders;
-use crate::swim::suspects::suspicion::{IndirectProbe, Suspicion};
+use crate::swim::suspects::suspicion::Suspicion;
 use crate::swim::timers::Timer;
-use crate::swim::view::{View, refuse_incarnation};
-use crate::time::Time;
+use crate::swim::view::refuse_incarnation;
 use crate::wire::message::{Dead, Suspect};
 
 impl Liveness {
-    /// Finds the accused member. Returns its id and its state, or `None` if the accusation is outdated, or if
-    /// its incarnation is too high to be refuted.
-    fn accused_member(&self, cx: &mut Context<'_>, node: &str, incarnation: u32) -> Option<(NodeId, State)> {
-        let id = self.view.members.find(node)?;
-        let record = self.view.members.get(id)?;
-        let current = record.incarnation;
-        if incarnation < current {
-            return None;
-        }
-        if !may_accuse(current, incarnation) {
-            refuse_incarnation(cx, node, current, incarnation);
-            return None;
-        }
-        Some((id, record.state))
-    }
-
-    /// Handles a suspect message from a datagram. Beyond the suspicion itself, it may report a refused
-    /// connection, or show that its sender has missed a refutation or a dead message.
-    pub fn handle_suspect(&mut self, cx: &mut Context<'_>, source: SocketAddr, suspect: &Suspect<'_>) {
-        if cx.refusals_are_evidence() && !self.has_left() && !self.view.members.is_withdrawn {
-            evidence::resend_refutation(cx, &self.view.members, source, suspect);
-        }
-
-        let was_broadcast = self.accuse(cx, suspect);
-        if !cx.refusals_are_evidence() || cx.is_me(suspect.from) {
-            return;
-        }
-        let members = &self.view.members;
-        evidence::resend_dead_message(cx, members, source, suspect);
-
-        let is_current = |id: &NodeId| {
-            let record = members.get(*id);
-            record.is_some_and(|record| record.incarnation == suspect.incarnation)
-        };
-        let Some(id) = members.find(suspect.node).filter(is_current) else {
-            return;
-        };
-
-        if !was_broadcast
-            && evidence::direct_accuser(members, source, suspect.from).is_some()
-            && let (Some(suspicion), Some(record)) = (self.suspects.get_mut(id), members.get(id))
-        {
-            reminders::forward(cx, suspicion, record);
-        }
-        if self
-            .suspects
-            .handle_accusation(cx, &mut self.view, id, suspect, was_broadcast)
-        {
-            self.declare_failed(cx, id);
-        }
-    }
-
     /// Suspects a member as if `from` had sent a suspect message. This is for members that a push/pull lists
     /// as suspect or dead.
     pub fn suspect(&mut self, cx: &mut Context<'_>, node: &str, incarnation: u32, from: &str) {
@@ -136,55 +79,6 @@ impl Liveness {
         true
     }
 
-    /// Shortens the suspicion timeout to that of the site, if both the suspect and the accuser belong to this
-    /// node's site. Returns true if this is a new confirmation within the site, which should be gossiped.
-    fn apply_site_timeout(&mut self, cx: &Context<'_>, id: NodeId, from: &str) -> bool {
-        let Some(suspicion) = self.suspects.get_mut(id) else {
-            return false;
-        };
-        let View { sites, members, .. } = &self.view;
-        let Some(time) = sites.fast_time(cx, members, id, from) else {
-            return false;
-        };
-        suspicion.fast.get_or_insert(time).accuse(from)
-    }
-
-    /// Suspects a member that has failed this node's probe `seq_no`, and keeps pinging it so that it can
-    /// refute.
-    pub fn accuse_after_probe(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: NodeId,
-        suspect: &Suspect<'_>,
-        seq_no: u32,
-    ) {
-        let was_broadcast = self.accuse(cx, suspect);
-        let is_new_at_site = self.apply_site_timeout(cx, id, suspect.from);
-        let Some(suspicion) = self.suspects.get_mut(id) else {
-            return;
-        };
-        reminders::begin(cx, suspicion, id);
-        let Some(fast) = &mut suspicion.fast else {
-            return;
-        };
-        fast.note_silence(seq_no);
-        cx.pending_requests.keep_for_suspect(seq_no, id);
-        cx.timers
-            .set(suspicion.deadline().max(cx.now), Timer::Suspicion(id));
-        if is_new_at_site && !was_broadcast {
-            self.view.broadcast_suspect(id, suspect);
-        }
-    }
-
-    /// Refutes an accusation against this node. `kind` is the kind of the message, for the log.
-    fn refute_accusation(&mut self, cx: &mut Context<'_>, kind: &str, incarnation: u32, from: &str) {
-        if !self.has_left() && !self.view.members.is_withdrawn {
-            warn!(target: "memberlist", "Refuting a {kind} message (from: {from})");
-            self.accusations.note(cx, self.view.members.len() - 1, from);
-            self.view.refute(cx, incarnation);
-        }
-    }
-
     /// Begins a suspicion of a member, which from then on has limited time to refute.
     fn start_suspicion(&mut self, cx: &mut Context<'_>, id: NodeId, incarnation: u32, from: &str) {
         let profile = &cx.config.profile;
@@ -196,12 +90,7 @@ impl Liveness {
             Duration::ZERO => Duration::ZERO,
             interval => interval.saturating_add(cx.slowness.average_extra_time()),
         };
-        let (min, max) = suspicion_bounds(
-            profile.suspicion_mult,
-            profile.suspicion_max_timeout_mult,
-            n,
-            interval,
-        );
+        let (min, max) = profile.suspicion_bounds(n, interval);
 
         let suspicion = Suspicion::new(cx.now, k, min, max, from);
         cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
@@ -216,7 +105,7 @@ impl Liveness {
     }
 
     /// Declares a suspect failed if its suspicion has timed out. Called when the timer of the suspicion fires.
-    pub fn handle_suspicion_timeout(&mut self, cx: &mut Context<'_>, id: NodeId) {
+    pub(super) fn handle_suspicion_timeout(&mut self, cx: &mut Context<'_>, id: NodeId) {
         let Some(suspicion) = self.suspects.get(id) else {
             return;
         };
@@ -225,18 +114,8 @@ impl Liveness {
             cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
             return;
         }
-
-        let delay_ends = suspicion.deadline() + suspicion.max_delay();
-        let interval = self.view.sites.pace(cx.config).interval;
-        let is_refused = suspicion.evidence.has_refused_this_node() && self.suspects.is_refused_by_several();
-        if cx.now < delay_ends
-            && self
-                .isolation
-                .is_silent_despite_live_members(cx, interval, &self.view.members)
-            && !is_refused
-        {
-            let retry_at = cx.now + interval;
-            cx.timers.set(retry_at.min(delay_ends), Timer::Suspicion(id));
+        if let Some(retry_at) = self.delay_during_silence(cx, suspicion) {
+            cx.timers.set(retry_at, Timer::Suspicion(id));
             return;
         }
 
@@ -250,7 +129,7 @@ impl Liveness {
     }
 
     /// Declares a member failed in its current incarnation.
-    fn declare_failed(&mut self, cx: &mut Context<'_>, id: NodeId) {
+    pub(super) fn declare_failed(&mut self, cx: &mut Context<'_>, id: NodeId) {
         if let Some(record) = self.view.members.get(id) {
             let name = Arc::clone(&record.facts.name);
             let incarnation = record.incarnation;
@@ -292,24 +171,21 @@ impl Liveness {
         if gone == State::Dead && !cx.is_me(from) {
             info!(target: "memberlist", "Marking {node} as failed, reported by {from}");
         }
-        self.note_outage(cx, id, gone);
         cx.measures.dead += 1;
-        self.view.repair.note_change(cx.now);
 
         let message = Dead {
             incarnation,
             node,
             from,
         };
-        let queue = &mut self.view.sender.queue;
-        let handle = queue.write(Subject::Member(id), None, |out| message.encode(out));
-        if gone == State::Dead {
-            queue.mark_priority(handle);
-        }
+        self.view.broadcast_dead(cx, id, &message);
 
+        let times = DetectionTimes::of(cx, self.view.members.len());
         let Some(record) = self.view.members.get_mut(id) else {
             return;
         };
+        self.outages
+            .note(cx.now, record, gone, self.suspects.len(), times);
         record.incarnation = incarnation;
         record.state = gone;
         if !is_late {
@@ -321,82 +197,28 @@ impl Liveness {
         cx.delegate.member_gone(cx.now, &facts, gone);
     }
 
-    fn note_outage(&mut self, cx: &Context<'_>, id: NodeId, gone: State) {
-        let Some(record) = self.view.members.get(id) else {
-            return;
-        };
-
-        let profile = &cx.config.profile;
-        let members = self.view.members.len();
-        let (shortest, longest) = suspicion_bounds(
-            profile.suspicion_mult,
-            profile.suspicion_max_timeout_mult,
-            members,
-            profile.probe_interval,
-        );
-        let times = DetectionTimes {
-            probe_interval: profile.probe_interval,
-            shortest_suspicion: shortest,
-            per_silent_member: longest / members as u32,
-        };
-
-        self.outages
-            .note(cx.now, record, gone, self.suspects.len(), times);
-    }
-
-    /// Handles the evidence timer of a suspect, and declares it failed if its host has refused enough
-    /// connections.
-    pub fn tick_evidence(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        if self.suspects.tick(cx, &mut self.view, id) {
-            self.declare_failed(cx, id);
+    /// Finds the accused member. Returns its id and its state, or `None` if the accusation is outdated, or if
+    /// its incarnation is too high to be refuted.
+    fn accused_member(&self, cx: &mut Context<'_>, node: &str, incarnation: u32) -> Option<(NodeId, State)> {
+        let id = self.view.members.find(node)?;
+        let record = self.view.members.get(id)?;
+        let current = record.incarnation;
+        if incarnation < current {
+            return None;
         }
-    }
-
-    /// Records that the target of a probe has refused a TCP connection at the time `at`, and declares it
-    /// failed if the evidence suffices. `indirect` has the members that were asked to ping it too, and
-    /// `nacks` those that got no answer.
-    pub fn handle_refusal(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: NodeId,
-        at: Time,
-        indirect: IndirectProbe,
-        nacks: &[SocketAddr],
-    ) {
-        let suspects = &mut self.suspects;
-        let view = &mut self.view;
-        if suspects.adopt_indirect_probe(cx, &view.members, id, indirect, nacks)
-            || suspects.note_refusal(cx, view, id, at)
-        {
-            self.declare_failed(cx, id);
+        if !may_accuse(current, incarnation) {
+            refuse_incarnation(cx, node, current, incarnation);
+            return None;
         }
+        Some((id, record.state))
     }
 
-    /// Handles a nack about a suspect: a member that was asked to ping the suspect got no answer either.
-    pub fn handle_nack(&mut self, cx: &mut Context<'_>, id: NodeId, from: SocketAddr, seq_no: u32) {
-        if self
-            .suspects
-            .handle_nack(cx, &self.view.members, id, from, seq_no)
-        {
-            self.declare_failed(cx, id);
-        }
-    }
-
-    /// Handles the result of a control ping: a ping to another member, which shows whether the network around
-    /// the suspect `id` works.
-    pub fn handle_control_result(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: NodeId,
-        round: u32,
-        answer: &StreamPingResult,
-    ) {
-        let members = &self.view.members;
-        if self
-            .suspects
-            .handle_control_result(cx, members, id, round, answer)
-        {
-            self.declare_failed(cx, id);
+    /// Refutes an accusation against this node. `kind` is the kind of the message, for the log.
+    fn refute_accusation(&mut self, cx: &mut Context<'_>, kind: &str, incarnation: u32, from: &str) {
+        if !self.has_left() && !self.view.members.is_withdrawn {
+            warn!(target: "memberlist", "Refuting a {kind} message (from: {from})");
+            self.accusations.note(cx, self.view.members.len() - 1, from);
+            self.view.refute(cx, incarnation);
         }
     }
 }

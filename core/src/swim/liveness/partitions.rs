@@ -10,7 +10,8 @@ use tracing::warn;
 use super::Liveness;
 use crate::swim::Context;
 use crate::swim::local_health::isolation;
-use crate::swim::members::{NodeId, Record};
+use crate::swim::members::{NodeId, Record, State};
+use crate::swim::suspects::suspicion::Suspicion;
 use crate::time::Time;
 
 impl Liveness {
@@ -36,6 +37,32 @@ impl Liveness {
         let now = cx.now;
         self.suspects
             .postpone(cx, |suspicion| suspicion.extend_after_silence(now, silence));
+    }
+
+    /// Returns true if this node has received no message for an unusually long time.
+    pub fn is_silent(&self, cx: &Context<'_>) -> bool {
+        let interval = self.view.sites.pace(cx.config).interval;
+        self.isolation.is_silent(cx, interval)
+    }
+
+    /// The time at which to look again at a suspicion that has timed out, if the fault may be this node's: it receives
+    /// nothing, although other members are listed as alive. Refusals by several hosts show that its link works.
+    pub(super) fn delay_during_silence(&self, cx: &Context<'_>, suspicion: &Suspicion) -> Option<Time> {
+        let delay_ends = suspicion.deadline() + suspicion.max_delay();
+        let is_refused = suspicion.evidence.has_refused_this_node() && self.suspects.is_refused_by_several();
+        if cx.now >= delay_ends || is_refused || !self.is_silent(cx) {
+            return None;
+        }
+
+        let mut others = self
+            .view
+            .members
+            .iter()
+            .filter(|record| !cx.is_me(&record.facts.name));
+        let retry_at = delay_ends.min(cx.now + self.view.sites.pace(cx.config).interval);
+        others
+            .any(|record| record.state == State::Alive)
+            .then_some(retry_at)
     }
 
     /// Extends the suspicions after a stall of this process. They get the time that it takes to read the
@@ -82,19 +109,20 @@ impl Liveness {
         }
     }
 
-    /// Continues to ping the members that failed during a partition. Called when the timer for it fires.
-    pub fn tick_recovery(&mut self, cx: &mut Context<'_>) {
-        let is_over = self.after_partition.tick(cx, &mut self.view, &mut self.returns);
-        if is_over {
-            self.end_isolation(cx);
+    /// Reports the end of the isolation, once each member that failed during the partition has answered or
+    /// timed out.
+    pub(super) fn end_isolation(&mut self, cx: &mut Context<'_>) {
+        if self.isolation.end() && !self.view.members.is_withdrawn {
+            cx.delegate.isolation_changed(cx.now, false);
         }
     }
 
-    /// Reports the end of the isolation, once each member that failed during the partition has answered or
-    /// timed out.
-    fn end_isolation(&mut self, cx: &mut Context<'_>) {
-        if self.isolation.end() && !self.view.members.is_withdrawn {
-            cx.delegate.isolation_changed(cx.now, false);
+    /// Treats the queued events and queries as lost in an outage, if this node cannot gossip them.
+    pub fn discard_unsendable(&mut self, cx: &mut Context<'_>, may_gossip: bool) {
+        let has_queued = cx.delegate.has_queued_events() || cx.delegate.has_queued_queries();
+        // The search for a live peer comes last, because it reads the whole list if there is none.
+        if has_queued && (!may_gossip || !self.view.members.has_others()) {
+            self.after_outage.note_no_gossip_target(cx);
         }
     }
 

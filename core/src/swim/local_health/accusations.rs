@@ -2,12 +2,12 @@
 //! the operating system refuses to send.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use tracing::warn;
 
 use crate::swim::Context;
+use crate::swim::members::Facts;
 use crate::time::Time;
 
 /// The highest number of accusations against this node that are remembered. Three are enough for a warning.
@@ -51,9 +51,6 @@ pub struct Accusations {
     received: VecDeque<(Time, Option<Box<str>>)>,
     accusation_log: LogThrottle,
     send_error_log: LogThrottle,
-    /// True once a send to another host has failed because the socket is bound to a loopback address. The
-    /// driver has logged that, so warnings that would blame the network are omitted.
-    pub is_confined_to_loopback: bool,
 }
 
 impl Accusations {
@@ -73,7 +70,7 @@ impl Accusations {
     pub fn note(&mut self, cx: &Context<'_>, others: usize, from: &str) {
         self.add(cx.now, Some(from).filter(|from| !cx.is_me(from)));
         let count = self.count(cx.now, others);
-        if count > 0 && !self.is_confined_to_loopback && self.accusation_log.admit(cx.now).is_some() {
+        if count > 0 && !cx.is_confined_to_loopback && self.accusation_log.admit(cx.now).is_some() {
             let addr = cx.config.facts.socket();
             warn!(target: "memberlist", "Other members get no answers from this host at {addr} ({count} times in the \
                 last 3 minutes), although it receives their packets. Check that the address is correct and \
@@ -82,10 +79,12 @@ impl Accusations {
     }
 
     /// Logs, at a limited rate, that the operating system has refused to send a ping.
-    pub fn note_send_error(&mut self, now: Time, name: &str, to: SocketAddr, reason: &str) {
-        if !self.is_confined_to_loopback
-            && let Some(more) = self.send_error_log.admit(now)
+    pub fn note_send_error(&mut self, cx: &Context<'_>, member: &Facts, reason: &str) {
+        if !cx.is_confined_to_loopback
+            && let Some(more) = self.send_error_log.admit(cx.now)
         {
+            let name = &member.name;
+            let to = member.socket();
             warn!(target: "memberlist", "This host cannot send to {name} at {to}: {reason}. This is a local error, \
                 not a failure of {name}: check this host's routes and firewall (similar errors since the last \
                 warning: {more})");

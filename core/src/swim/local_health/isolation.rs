@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::swim::Context;
-use crate::swim::members::{Members, NodeId, State};
+use crate::swim::members::{Members, NodeId};
 use crate::time::Time;
 
 /// The number of members that must have missed a direct ping before this node counts as isolated.
@@ -161,18 +161,6 @@ impl Isolation {
                 .evidence
                 .isolated_since
                 .is_some_and(|since| self.last_heard > since)
-    }
-
-    /// Returns true if no message arrives although another member is listed as alive.
-    pub fn is_silent_despite_live_members(
-        &self,
-        cx: &Context<'_>,
-        interval: Duration,
-        members: &Members,
-    ) -> bool {
-        let is_other = |name: &str| !cx.is_me(name);
-        let mut alive = members.iter().filter(|record| record.state == State::Alive);
-        self.is_silent(cx, interval) && alive.any(|record| is_other(&record.facts.name))
     }
 
     /// The sender of the last datagram, if no message has arrived for half a probe interval.

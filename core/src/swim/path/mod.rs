@@ -34,8 +34,6 @@ pub mod local;
 pub mod need;
 mod tunnel;
 
-use std::net::SocketAddr;
-
 use super::Context;
 use super::detector::Detector;
 use address::AddressSelector;
@@ -51,26 +49,9 @@ pub(super) struct Path {
 }
 
 impl Path {
-    /// Returns the destination for a message to the announced address `to`, or `None` if the message must
-    /// wait until a ping shows which of the member's addresses works.
-    pub fn route(&mut self, cx: &mut Context<'_>, to: SocketAddr) -> Option<SocketAddr> {
-        match self.address_selector.gateway_client() {
-            // A gateway identifies a guest by the source address of its packets, so a guest never switches.
-            Some(_) => Some(to),
-            None => self.near_routes.route(cx, to),
-        }
-    }
-
     /// Returns true if the failure detector may gossip. It must not until this node's address is settled.
     pub fn may_gossip(&self, detector: &Detector) -> bool {
         self.address_selector.may_gossip(detector.members())
-    }
-
-    /// Records that the tunnel to `gateway` has opened or closed.
-    pub fn note_tunnel(&mut self, cx: &mut Context<'_>, gateway: SocketAddr, is_open: bool) {
-        if let Some(via) = self.address_selector.gateway_client_mut() {
-            via.note_carrier(cx, gateway, is_open);
-        }
     }
 
     /// Recomputes which members have a usable near address. Call this when this node's own tags have changed.

@@ -172,7 +172,7 @@ mod tests {
                     .handle_alive(&mut env.at(at(0)), &alive("peer", 2, 1));
             }
             if !has_address {
-                swim.use_gateway(&mut env.at(at(0)), None);
+                swim.address_mut().use_gateway(&mut env.at(at(0)), None);
             }
             env.has_queued_events = true;
             swim.schedule_gossip(&mut env.at(at(0)));
@@ -189,9 +189,8 @@ mod tests {
         liveness.handle_alive(&mut env.at(at(0)), &alive("left", 3, 1));
         liveness.handle_dead(&mut env.at(at(0)), "left", 1, "left");
         liveness.view.repair.start_backoff(&env.at(at(0)), 3);
-        liveness
-            .after_outage
-            .note_missed_ack(&env.at(at(0)), at(0), false);
+        let silent = liveness.view.members.find("left").expect("a member");
+        liveness.note_probe_timeout(&mut env.at(at(0)), silent, at(0), false);
 
         let addr = |host| Some(SocketAddr::from(([10, 0, 0, host], 7946)));
         for (millis, host, pings) in [
@@ -209,9 +208,11 @@ mod tests {
         liveness.view.members.is_withdrawn = true;
         liveness.note_message(&mut env.at(at(3000)), addr(2));
         liveness.view.members.is_withdrawn = false;
-        liveness
-            .after_outage
-            .handle_ack(&mut env.at(at(3000)), &mut liveness.view, &Ack::default());
+        let ack = Ack {
+            seq_no: env.shared.pending_requests.next_seq_no() - 1,
+            ..Ack::default()
+        };
+        liveness.handle_ack(&mut env.at(at(3000)), &ack);
         liveness.note_message(&mut env.at(at(9000)), addr(2));
         assert_eq!(env.sent.len(), 2);
     }

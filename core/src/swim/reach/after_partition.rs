@@ -262,17 +262,13 @@ mod tests {
             "all are asked at once"
         );
 
-        for host in 2..5 {
+        let requests = &env.shared.pending_requests;
+        let is_asked = |seq_no: &u32| matches!(requests.get(*seq_no), Some(Purpose::AfterPartition));
+        let pings: Vec<u32> = (0..100).filter(is_asked).collect();
+        for (host, seq_no) in (2..5).zip(pings) {
             let name = format!("n{host}");
-            let target = swim
-                .detector
-                .liveness
-                .after_partition
-                .targets
-                .iter()
-                .find(|target| *target.facts.name == *name);
             let ack = Ack {
-                seq_no: target.expect("it is asked").seq_no,
+                seq_no,
                 ..Ack::default()
             };
             swim.detector

@@ -39,6 +39,9 @@ const MIN_NEIGHBOURS: usize = 2;
 /// The average number of neighbours that probe a suspected neighbour out of turn, in each probe interval.
 const SUSPECT_PROBES_PER_INTERVAL: f64 = 3.0;
 
+/// While there is no suspect, this node makes only one in this many of its scheduled probes of other sites.
+const TURNS_PER_REMOTE_PROBE: u32 = 4;
+
 /// The longest plausible round trip inside a site. If this node's median is longer, its own tag is probably
 /// wrong.
 const SITE_ROUND_TRIP_MAX: Duration = Duration::from_millis(25);
@@ -312,6 +315,29 @@ impl Sites {
             if self.is_near(id) {
                 return Some(id);
             }
+        }
+    }
+
+    /// The member to probe in the turn of `target`. The members of a remote site probe each other often, so most of
+    /// their turns are used to check a link between sites instead, or are skipped.
+    pub(crate) fn thin_out_probes(
+        &mut self,
+        cx: &mut Context<'_>,
+        crossing: &Crossing,
+        turn: u32,
+        target: NodeId,
+    ) -> Option<NodeId> {
+        // The seed staggers the nodes, so that a different quarter of them probes remote sites in each turn.
+        let turn = turn.wrapping_add(cx.config.seed as u32);
+        if !self.is_judging()
+            || !crossing.is_at_remote_site(target)
+            || turn.is_multiple_of(TURNS_PER_REMOTE_PROBE)
+        {
+            return Some(target);
+        }
+        match self.links.next_host_to_probe(cx) {
+            None if !crossing.is_active() => Some(target),
+            host => host,
         }
     }
 

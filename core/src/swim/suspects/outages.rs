@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::swim::Context;
 use crate::swim::members::{Record, State};
 use crate::time::Time;
 
@@ -29,6 +30,18 @@ pub struct DetectionTimes {
     /// The delay in detection that each other silent member adds. Such a member does not probe, drops gossip
     /// and sends no nacks, which makes the live members probe up to eight times more slowly.
     pub per_silent_member: Duration,
+}
+
+impl DetectionTimes {
+    pub fn of(cx: &Context<'_>, members: usize) -> DetectionTimes {
+        let profile = &cx.config.profile;
+        let (shortest, longest) = profile.suspicion_bounds(members, profile.probe_interval);
+        DetectionTimes {
+            probe_interval: profile.probe_interval,
+            shortest_suspicion: shortest,
+            per_silent_member: longest / members as u32,
+        }
+    }
 }
 
 /// The latest outages, oldest first. An outage is kept even if its member returns.

@@ -246,7 +246,7 @@ impl AddressSelector {
             Some(at) if cx.now < at => self.wake_at(cx, at),
             Some(_) => {
                 let reason = self.refine_obstacle(obstacle);
-                if !detector.liveness.accusations.is_confined_to_loopback {
+                if !cx.is_confined_to_loopback {
                     let own = cx.config.facts.socket();
                     warn!(target: "memberlist", "No member can reach this host at {own}: {reason}");
                 }
@@ -697,6 +697,6 @@ impl AddressSelector {
 fn is_hidden_on_loopback(cx: &Context<'_>, detector: &Detector) -> bool {
     let is_loopback = |addr: SocketAddr| addr.ip().to_canonical().is_loopback();
     let mut members = detector.members().iter();
-    detector.liveness.accusations.is_confined_to_loopback
+    cx.is_confined_to_loopback
         || is_loopback(cx.config.facts.socket()) && members.any(|member| !is_loopback(member.facts.socket()))
 }

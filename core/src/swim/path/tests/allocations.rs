@@ -288,7 +288,7 @@ fn a_guest_reports_a_blocked_tcp_port_until_a_recheck_succeeds() {
 #[test]
 fn a_guest_reports_a_failed_tcp_port_check_in_its_next_refresh() {
     let mut node = TestNode::new(&[]);
-    node.with(|swim, cx| swim.use_gateway(cx, Some(addr(2))));
+    node.with(|swim, cx| swim.address_mut().use_gateway(cx, Some(addr(2))));
     let last_refresh = |node: &mut TestNode| {
         let (_, plain) = node.take_datagrams().remove(0);
         match guest_datagram(&plain) {
@@ -309,7 +309,7 @@ fn a_guest_reports_a_failed_tcp_port_check_in_its_next_refresh() {
         ..refresh
     };
     node.receive_guest_message(addr(2), &GuestMessage::Visit(foreign));
-    assert_eq!(node.swim.take_address_change(), None);
+    assert_eq!(node.swim.address_mut().take_new_address(), None);
 
     let check = node.take_dial("port check");
     node.fail(&check, Cause::Refused);

@@ -436,7 +436,7 @@ fn relayed_bytes_per_second_are_limited_separately_in_each_direction() {
 fn a_gateway_sends_each_guest_three_notices_when_it_shuts_down() {
     let (mut node, client) = gateway_with_guest();
     for (is_ending, copies) in [(false, 0), (true, 3), (true, 0), (false, 0), (true, 3)] {
-        node.with(|swim, cx| swim.set_gateway_draining(cx, is_ending));
+        node.with(|swim, cx| swim.gateway_mut().send_away(cx, is_ending));
         let notices = node.take_datagrams();
         assert_eq!(notices.len(), copies);
         for (to, plain) in notices {

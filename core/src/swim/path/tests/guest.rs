@@ -19,7 +19,7 @@ use crate::wire::message::Ping;
 fn new_guest(peers: &[Record]) -> Network {
     let mut net = Network::new(peers);
     net.traces_gateways = true;
-    net.node.with(|swim, cx| swim.use_gateway(cx, None));
+    net.node.with(|swim, cx| swim.address_mut().use_gateway(cx, None));
     net
 }
 
@@ -34,7 +34,7 @@ fn guest_of_g2(peers: &[Record]) -> Network {
 
 fn with_via<T>(net: &mut Network, call: impl FnOnce(&mut GuestAllocations, &mut Context<'_>) -> T) -> T {
     net.node
-        .with(|swim: &mut Swim, cx| call(swim.gateway_client_mut().unwrap(), cx))
+        .with(|swim: &mut Swim, cx| call(swim.address_mut().gateway_client_mut().unwrap(), cx))
 }
 
 fn offer(net: &mut Network, hosts: &[u8]) {
@@ -301,6 +301,7 @@ fn the_configured_gateway_is_preferred_as_the_spare_unless_it_is_dead() {
         let gateways = net
             .node
             .swim
+            .address()
             .gateway_client()
             .unwrap()
             .carriers()
@@ -460,7 +461,7 @@ fn failover_to_a_recovered_spare_gateway_needs_three_answered_refreshes() {
 
 /// The gateways at which the node has or requests a port, the active one first.
 fn gateways(net: &Network) -> Vec<SocketAddr> {
-    let carriers = net.node.swim.gateway_client().unwrap().carriers();
+    let carriers = net.node.swim.address().gateway_client().unwrap().carriers();
     carriers.map(|(gateway, _)| gateway).collect()
 }
 

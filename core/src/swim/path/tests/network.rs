@@ -144,12 +144,13 @@ impl Network {
 
     /// Lets the node use a gateway if it needs one, as without `-via`.
     pub fn allow_gateways(&mut self) {
-        self.node.swim.require_check_before_join(false);
+        self.node.swim.address_mut().require_check_before_join(false);
     }
 
     /// Configures the node as the guest of the gateway at 10.0.0.`host`.
     pub fn use_gateway(&mut self, host: u8) {
-        self.node.with(|swim, cx| swim.use_gateway(cx, Some(addr(host))));
+        self.node
+            .with(|swim, cx| swim.address_mut().use_gateway(cx, Some(addr(host))));
     }
 
     /// Reports the host's addresses, in the notation of [`local_addresses`].
@@ -298,13 +299,18 @@ impl Network {
     /// One probe interval: the members ping the node, and the node checks its address.
     fn tick(&mut self) {
         if self.traces_gateways {
-            let gateway = self.node.swim.gateway_client().and_then(|via| via.gateway());
+            let gateway = self
+                .node
+                .swim
+                .address()
+                .gateway_client()
+                .and_then(|via| via.gateway());
             let is_relaying = |gateway: &SocketAddr| {
                 let peer = self.live_peer(*gateway);
                 peer.is_some_and(|peer| peer.sends_pings && peer.service == Service::Allocates)
             };
             if let Some(gateway) = gateway.filter(is_relaying) {
-                let via = self.node.swim.gateway_client_mut().unwrap();
+                let via = self.node.swim.address_mut().gateway_client_mut().unwrap();
                 assert!(via.note_passed(self.node.now, gateway, addr(99)));
             }
             return;
@@ -315,7 +321,7 @@ impl Network {
             |peer: &&Peer| self.listed_as.is_some() && peer.sends_pings && self.arrives(peer, to, false);
         let senders = self.peers.iter().filter(is_pinging);
         for sender in Vec::from_iter(senders.map(|peer| Arc::clone(&peer.record.facts))) {
-            if let Some(via) = self.node.swim.gateway_client_mut() {
+            if let Some(via) = self.node.swim.address_mut().gateway_client_mut() {
                 via.note_passed(self.node.now, SocketAddr::new(to.ip(), 7946), sender.socket());
             }
             self.node
@@ -380,6 +386,7 @@ impl Network {
             let udp_refresh = self
                 .node
                 .swim
+                .address_mut()
                 .gateway_client_mut()
                 .and_then(|via| via.take_udp_visit());
             if dials.is_empty()
@@ -408,7 +415,7 @@ impl Network {
     }
 
     fn announce_new_address(&mut self) {
-        let Some(home) = self.node.swim.take_address_change() else {
+        let Some(home) = self.node.swim.address_mut().take_new_address() else {
             return;
         };
         self.node.env.shared.move_to(home);
@@ -458,6 +465,7 @@ impl Network {
         let wanted = Vec::from_iter(
             self.node
                 .swim
+                .address()
                 .gateway_client()
                 .into_iter()
                 .flat_map(|via| via.carriers()),

@@ -299,7 +299,7 @@ fn a_former_member_joins_directly_if_only_one_gateway_reaches_it() {
 fn a_restarted_member_retries_a_failed_connectivity_check_for_ten_seconds() {
     let mut net = restarted(&[member(2), gateway(3)]);
     net.listed_as = Some(State::Alive);
-    net.node.swim.require_check_before_join(true);
+    net.node.swim.address_mut().require_check_before_join(true);
     net.peer("g3").firewalled.push(ip("10.0.0.1"));
     net.join();
     net.expect_count(9, "dial-back", 4).and_no("announces");
@@ -471,7 +471,7 @@ fn a_node_that_has_left_runs_a_connectivity_check_only_for_a_join() {
 #[test]
 fn a_node_that_knows_members_keeps_gossiping_during_its_initial_connectivity_check() {
     let mut net = Network::new(&[member(2), gateway(3)]);
-    net.node.swim.require_check_before_join(true);
+    net.node.swim.address_mut().require_check_before_join(true);
     net.node
         .receive(addr(2), &Message::Alive(member(2).facts.alive(1)));
     net.peer("g3").is_up = false;
@@ -664,7 +664,7 @@ fn enabling_gateways_starts_a_connectivity_check_despite_an_earlier_push_pull() 
 #[test]
 fn a_report_of_local_addresses_does_not_release_gossip_before_the_connectivity_check() {
     let mut net = Network::new(&[member(2)]);
-    net.node.swim.require_check_before_join(true);
+    net.node.swim.address_mut().require_check_before_join(true);
 
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.expect_within(2, "silent]")

@@ -2,11 +2,12 @@
 
 use super::*;
 use crate::swim::encoded;
-use crate::swim::failure::Failure;
+use crate::swim::failure::{Cause, Failure};
 use crate::swim::gossip::queue::Token;
+use crate::swim::pending::StreamPingResult;
 use crate::swim::sites::SiteSettings;
 use crate::swim::testing::TestEnv;
-use crate::wire::message::Alive;
+use crate::wire::message::{Alive, Suspect};
 
 /// The probe timeout and the probe interval of the profile `lan`.
 const TIMEOUT: Duration = Duration::from_millis(500);

@@ -132,7 +132,7 @@ fn a_blocked_node_is_unreachable_while_its_gateway_gives_no_port() {
 
     net.unblock();
     net.expect_in_order(3, &["[direct]", "push/pull Reachable"]);
-    assert!(net.node.swim.gateway_client().is_none());
+    assert!(net.node.swim.address().gateway_client().is_none());
 }
 
 #[test]

@@ -56,11 +56,11 @@ fn an_inbound_ping_ends_the_wait_for_a_gateway_port() {
     net.peer("g3").service = Service::Refuses;
     net.block("10.0.0.1");
     net.skip(17);
-    assert!(net.node.swim.gateway_client().is_some());
+    assert!(net.node.swim.address().gateway_client().is_some());
 
     net.unblock();
     net.expect_no(3, "announces").and_no("[NoPort]");
-    assert!(net.node.swim.gateway_client().is_none());
+    assert!(net.node.swim.address().gateway_client().is_none());
 }
 
 #[test]

@@ -182,7 +182,10 @@ fn a_guest_does_not_fail_over_to_a_spare_that_members_do_not_list_as_alive() {
 
     net.block("10.0.0.3");
     net.skip(11);
-    assert_eq!(net.node.swim.gateway_client().unwrap().gateway(), Some(addr(3)));
+    assert_eq!(
+        net.node.swim.address().gateway_client().unwrap().gateway(),
+        Some(addr(3))
+    );
 }
 
 #[test]
