@@ -163,10 +163,10 @@ fn bash_completes_flags_with_one_dash_or_two_and_their_values() {
 
 #[test]
 fn bash_completes_every_subcommand_of_keys_and_its_flags() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let commands = fyrd_agent::cli::commands();
     let (name, script) = &completions::all(&commands)[0];
-    let path = folder.path().join(name);
+    let path = directory.path().join(name);
     fs::write(&path, script).expect("the script");
 
     let keys = commands.iter().find(|command| command.get_name() == "keys");
