@@ -14,8 +14,6 @@ mod probes;
 mod refusals;
 mod withdrawal;
 
-use std::net::SocketAddr;
-
 use super::Context;
 use super::local_health::accusations::Accusations;
 use super::local_health::isolation::Isolation;
@@ -43,12 +41,9 @@ pub struct Liveness {
     pub isolation: Isolation,
     after_partition: AfterPartition,
     after_outage: AfterOutage,
-    /// An old address at which members still list this node, but no agent answers to its name. The path layer
-    /// takes it, and announces the move.
-    pub vacated_addr: Option<SocketAddr>,
     /// True while a peer's list is merged whose entries the cluster knows already, so that new members are
     /// not broadcast.
-    pub is_catching_up: bool,
+    is_catching_up: bool,
 }
 
 impl Liveness {
@@ -63,7 +58,6 @@ impl Liveness {
             isolation: Isolation::new(cx.now),
             after_partition: AfterPartition::default(),
             after_outage: AfterOutage::new(cx.now),
-            vacated_addr: None,
             is_catching_up: false,
         }
     }

@@ -97,14 +97,10 @@ impl Swim {
             self.detector.liveness.note_message(cx, None);
         }
 
-        let list = match result {
-            Ok(Some(StreamMessage::PushPull(list))) => Some(list),
-            _ => None,
-        };
-        let path = &mut self.path;
-        let detector = &mut self.detector;
-        match (exchange, list) {
-            (Some(Exchange::Ranges(open)), Some(list)) => {
+        let Some(exchange) = exchange else { return };
+        let Swim { detector, path } = self;
+        match (exchange, &result) {
+            (Exchange::Ranges(open), Ok(Some(StreamMessage::PushPull(list)))) => {
                 let (exchange, request) = *open;
                 let reply = request.read(list);
                 let mut state = Vec::new();
@@ -114,12 +110,8 @@ impl Swim {
                 path.handle_exchange(cx, detector, exchange, result);
                 request.follow_up(cx, detector.members(), reply.as_ref());
             }
-            (Some(Exchange::Ranges(open)), None) => {
-                let (exchange, _) = *open;
-                path.handle_exchange(cx, detector, exchange, result);
-            }
-            (Some(exchange), _) => path.handle_exchange(cx, detector, exchange, result),
-            (None, _) => {}
+            (Exchange::Ranges(open), _) => path.handle_exchange(cx, detector, open.0, result),
+            (exchange, _) => path.handle_exchange(cx, detector, exchange, result),
         }
     }
 

@@ -82,7 +82,6 @@ use crate::swim::pending::{Exchange, PendingRequests};
 use crate::swim::profile::Profile;
 use crate::swim::timers::Timers;
 use crate::time::Time;
-use crate::wire::message::Suspect;
 
 #[doc(hidden)]
 pub use gossip::{packet, queue};
@@ -305,13 +304,7 @@ impl Context<'_> {
         let own = &self.config.facts;
         let mut packet = PacketBuilder::new(self.config.profile.udp_buffer_size, self.config.overhead);
         packet.push_base(|out| own.ping(&to.name, seq_no).encode(out));
-        let suspect = Suspect {
-            from: &own.name,
-            incarnation,
-            node: &to.name,
-            refused: false,
-        };
-        packet.push_base(|out| suspect.encode(out));
+        packet.push_base(|out| own.suspect(&to.name, incarnation).encode(out));
         self.send(to, packet.finish());
     }
 

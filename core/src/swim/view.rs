@@ -133,11 +133,7 @@ impl View {
         record.changed = cx.now;
         cx.measures.dead += 1;
         let facts = Arc::clone(&record.facts);
-        let message = Dead {
-            incarnation: record.incarnation,
-            node: &facts.name,
-            from: &facts.name,
-        };
+        let message = facts.dead(&facts.name, record.incarnation);
         self.sender
             .broadcast(Subject::Member(me), Some(token), |out| message.encode(out));
         cx.delegate.member_gone(cx.now, &facts, State::Left);
@@ -146,12 +142,7 @@ impl View {
     /// Sends `intent` and this node's dead message to some live members.
     pub fn repeat_leave(&self, cx: &mut Context<'_>, intent: &[u8]) {
         let Some(me) = self.members.own() else { return };
-        let dead = Dead {
-            incarnation: me.incarnation,
-            node: &me.facts.name,
-            from: &me.facts.name,
-        };
-        let dead = encoded(|out| dead.encode(out));
+        let dead = encoded(|out| me.facts.dead(&me.facts.name, me.incarnation).encode(out));
         let plain = encoded(|out| encode_compound(&[intent, &dead], out));
 
         let count = cx.config.profile.gossip_nodes;

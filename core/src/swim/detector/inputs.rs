@@ -8,14 +8,14 @@ use std::net::SocketAddr;
 use tracing::{debug, error};
 
 use super::Detector;
-use crate::swim::delegate::StreamId;
+use crate::swim::delegate::{JoinId, StreamId};
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::exchange::{full_list, push_pull, ranges};
 use crate::swim::failure::Failure;
 use crate::swim::pending::{Exchange, Purpose, StreamPingResult};
 use crate::swim::probe::answers;
 use crate::swim::{Context, PeerError, SyncReason};
-use crate::wire::message::{Ack, Message, StreamMessage};
+use crate::wire::message::{Ack, Message, PushPull, StreamMessage};
 use crate::wire::ranges::Ranges;
 
 impl Detector {
@@ -68,9 +68,7 @@ impl Detector {
                 }
             }
             Message::Suspect(suspect) => {
-                let node = suspect.node;
-                let accuser = suspect.from;
-                disputes.correct_accuser(cx, &view.members, node, suspect.incarnation, accuser);
+                disputes.correct_accuser(cx, &view.members, suspect.node, suspect.incarnation, suspect.from);
                 liveness.handle_suspect(cx, member_addr, suspect);
             }
             Message::Alive(alive) => liveness.handle_alive(cx, alive),
@@ -192,34 +190,22 @@ impl Detector {
                     debug!(target: "memberlist", "Failed to send the last part of a push/pull: {reason}");
                 }
             }
-            Exchange::PushPull(peer) => match push_pull::merge_reply(cx, &mut self.liveness, result, false) {
-                Ok(()) => {
-                    cx.peer_errors.repeats.over(PeerError::PushPull, &peer.name);
-                    self.liveness.note_reached_at(cx, peer.socket());
+            Exchange::PushPull(peer) => {
+                let list = push_pull::peer_state_in(result);
+                match list.and_then(|list| push_pull::merge_reply(cx, &mut self.liveness, list, false)) {
+                    Ok(()) => {
+                        cx.peer_errors.repeats.over(PeerError::PushPull, &peer.name);
+                        self.liveness.note_reached_at(cx, peer.socket());
+                    }
+                    Err(reason) if cx.peer_errors.repeats.again(PeerError::PushPull, &peer.name) => {
+                        error!(target: "memberlist", "Push/Pull with {} failed: {reason}", peer.name);
+                    }
+                    Err(_) => {}
                 }
-                Err(reason) if cx.peer_errors.repeats.again(PeerError::PushPull, &peer.name) => {
-                    error!(target: "memberlist", "Push/Pull with {} failed: {reason}", peer.name);
-                }
-                Err(_) => {}
-            },
+            }
             Exchange::Join(id, to) => {
-                let ignore_old = self.joins.ignores_old(id);
-                let lists_me = push_pull::lists_this_node(cx, &result);
-                let is_partial = self.joins.began_alone(id)
-                    && push_pull::peer_lacks_many_members(cx, self.members(), &result);
-                let merged = push_pull::merge_reply(cx, &mut self.liveness, result, ignore_old);
-                if merged.is_ok() {
-                    if !lists_me {
-                        cx.delegate.came_back();
-                    }
-                    self.liveness.note_reached_at(cx, to);
-                    // The members learned from another join target were not broadcast, and this target may be
-                    // in another cluster that lacks them. So send them in a second push/pull.
-                    if is_partial {
-                        let peer = full_list::placeholder_facts(cx, to);
-                        sync(cx, self.members(), SyncReason::PartialJoin, Peer::Member(&peer));
-                    }
-                }
+                let list = push_pull::peer_state_in(result);
+                let merged = list.and_then(|list| self.merge_join_reply(cx, id, to, list));
                 self.joins
                     .end_target(cx, &self.liveness.view.members, id, to, merged);
             }
@@ -246,6 +232,30 @@ impl Detector {
             | Exchange::PortCheck(_)
             | Exchange::Fetch(_) => {}
         }
+    }
+
+    /// Merges the state with which the target `to` has answered the join `id`.
+    fn merge_join_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: JoinId,
+        to: SocketAddr,
+        list: &PushPull<'_>,
+    ) -> Result<(), Failure> {
+        let is_partial =
+            self.joins.began_alone(id) && push_pull::peer_lacks_many_members(cx, self.members(), list);
+        push_pull::merge_reply(cx, &mut self.liveness, list, self.joins.ignores_old(id))?;
+        if !push_pull::lists_this_node(cx, list) {
+            cx.delegate.came_back();
+        }
+        self.liveness.note_reached_at(cx, to);
+        // The members learned from another join target were not broadcast, and this target may be in another
+        // cluster that lacks them. So send them in a second push/pull.
+        if is_partial {
+            let peer = full_list::placeholder_facts(cx, to);
+            sync(cx, self.members(), SyncReason::PartialJoin, Peer::Member(&peer));
+        }
+        Ok(())
     }
 
     /// Handles the result of a TCP ping. For some kinds of ping, a UDP ack may still arrive afterwards.

@@ -10,24 +10,18 @@ mod inputs;
 mod moves;
 mod timeouts;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tracing::warn;
-
+use super::Context;
 use super::exchange::gaps::Gaps;
 use super::exchange::joins::{JoinMode, Joins};
 use super::exchange::push_pull::ReplyCache;
 use super::gossip::queue::Token;
 use super::liveness::Liveness;
 use super::members::{Facts, Members, Record, State};
-use super::pending::Exchange;
 use super::probe::Prober;
 use super::probe::answers::Responder;
 use super::reach::own_move::MoveNotices;
-use super::view::View;
-use super::{Context, encoded};
-use crate::wire::message::StreamMessage;
 use timeouts::{randomise_schedule, start_timers};
 
 /// The SWIM state machine: probes members, tracks their states, and gossips the changes.
@@ -105,41 +99,8 @@ impl Detector {
         self.joins.refuse(cx, &self.liveness.view.members, reason);
     }
 
-    /// Also sends a message through another member, if this node may have no direct path to `to`. Call this
-    /// after the message was sent directly.
-    ///
-    /// `relay` is the message wrapped for the relaying member, or `None` if it is too long for that.
-    pub fn relay_if_unreachable(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
-        let View { members, relays, .. } = &self.liveness.view;
-        let Some(helper) = members.find(to).and_then(|id| relays.relay_for(members, id)) else {
-            // The message may contain keys.
-            zeroize::Zeroize::zeroize(&mut { relay });
-            return;
-        };
-        match relay {
-            Some(relay) => cx.delegate.send(helper.socket(), relay, false),
-            None => warn!(
-                target: "memberlist",
-                "A response to {to} is too large for {} to relay, and may be lost: this host may have no direct path \
-                 to {to}",
-                helper.name
-            ),
-        }
-    }
-
-    /// Sends a Serf message over a new TCP connection.
-    pub fn send_stream(&mut self, cx: &mut Context<'_>, to: SocketAddr, bytes: &[u8]) {
-        let plain = encoded(|out| StreamMessage::User(bytes).encode(out));
-        let timeout = cx.config.profile.tcp_timeout;
-        cx.dial(Exchange::UserMessage(to), to, plain, timeout);
-    }
-
-    /// Broadcasts new metadata of this node. `token` is reported when the broadcast's gossip has finished.
-    pub fn set_meta(&mut self, cx: &mut Context<'_>, meta: Vec<u8>, token: Token) {
-        self.announce(cx, Some(token), |facts| facts.meta = meta.into());
-    }
-
-    fn announce(&mut self, cx: &mut Context<'_>, token: Option<Token>, change: impl FnOnce(&mut Facts)) {
+    /// Broadcasts changed facts of this node. `token` is reported when the broadcast's gossip has finished.
+    pub fn announce(&mut self, cx: &mut Context<'_>, token: Option<Token>, change: impl FnOnce(&mut Facts)) {
         let members = &mut self.liveness.view.members;
         let Some(record) = members.get_mut(members.me()) else {
             return;
@@ -169,8 +130,7 @@ impl Detector {
 
     /// Returns true if all other live members run Fyrd, as far as their acks show.
     pub fn all_peers_run_fyrd(&self) -> bool {
-        let live = self.members().iter().filter(|record| !record.state.is_gone());
-        let others = live.count().saturating_sub(1);
+        let others = self.members().live().count().saturating_sub(1);
         self.liveness.suspects.checkers.all_certainly_check(others)
     }
 

@@ -95,12 +95,9 @@ impl Detector {
             && self.move_notices.is_old_addr(listed.socket())
         {
             // The peer's entry needs one incarnation to become alive at the old address, and another to move.
-            if view
-                .members
-                .own()
-                .is_some_and(|me| me.incarnation <= incarnation.saturating_add(1))
-            {
-                view.refute(cx, incarnation.saturating_add(1));
+            let revived = incarnation.saturating_add(1);
+            if view.members.own_incarnation() <= revived {
+                view.refute(cx, revived);
             }
             self.move_notices
                 .revive(cx, &view.members, peer.socket(), &listed);

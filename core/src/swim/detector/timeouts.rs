@@ -33,7 +33,6 @@ impl Detector {
             Timer::Suspicion(_)
             | Timer::PingSuspect(_)
             | Timer::Evidence(_)
-            | Timer::Dispute(_)
             | Timer::Return(_)
             | Timer::AfterPartition => liveness.handle_timer(cx, timer),
             Timer::Gossip => self.tick_gossip(cx),
@@ -58,6 +57,7 @@ impl Detector {
             Timer::Join(_)
             | Timer::NextPreview
             | Timer::Address
+            | Timer::Dispute(_)
             | Timer::DialBack(_)
             | Timer::Refresh
             | Timer::RelayedStream(_)

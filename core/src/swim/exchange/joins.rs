@@ -412,8 +412,7 @@ pub fn empty_state() -> Vec<u8> {
 
 /// Returns true if no live member has this address, and a missing member or a renamed seed may be there.
 fn may_host_missing_member(cx: &Context<'_>, members: &Members, addr: SocketAddr) -> bool {
-    let mut live = members.iter().filter(|record| !record.state.is_gone());
-    !live.any(|record| record.facts.socket() == addr)
+    members.live_at(addr).is_none()
         && (cx.delegate.is_encrypted_seed(addr) || !cx.delegate.sought().is_empty())
 }
 

@@ -9,17 +9,16 @@ use tracing::{error, warn};
 
 use super::full_list::{encode_list, encode_state};
 use super::ranges::{self, LARGE_EVENT_RING_BYTES, MIN_MEMBERS_FOR_RANGES};
-use crate::addr::RawAddr;
 use crate::names::IdSet;
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::liveness::Liveness;
 use crate::swim::members::version::{self, NodeVersions};
-use crate::swim::members::{Facts, Members, State};
+use crate::swim::members::{Members, State};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, PeerError};
 use crate::time::Time;
 use crate::wire::deflate;
-use crate::wire::message::{Alive, PushNodeState, PushPull, RefusedNodes, StreamMessage};
+use crate::wire::message::{PushNodeState, PushPull, RefusedNodes, StreamMessage};
 
 /// The lifetime of a cached push/pull reply, per listed member. This is far longer than the microsecond or
 /// two that encoding takes per member. So a seed has time for its other work even while thousands of nodes
@@ -117,11 +116,10 @@ fn should_omit_events(cx: &Context<'_>, request: &PushPull<'_>) -> bool {
     is_preview && ranges::are_enabled(cx) && cx.delegate.event_bytes() > LARGE_EVENT_RING_BYTES
 }
 
-/// Returns true if the answer to a push/pull lists this node as alive or suspect. If not, the peer listed this node
-/// as gone, or did not know it.
-pub fn lists_this_node(cx: &Context<'_>, result: &Result<Option<&StreamMessage<'_>>, Failure>) -> bool {
+/// Returns true if a peer lists this node as alive or suspect. If not, it lists this node as gone, or does not know it.
+pub fn lists_this_node(cx: &Context<'_>, remote: &PushPull<'_>) -> bool {
     let is_here = |node: &PushNodeState<'_>| cx.is_me(node.name) && node.state < State::Dead.code();
-    matches!(result, Ok(Some(StreamMessage::PushPull(remote))) if remote.nodes.iter().any(is_here))
+    remote.nodes.iter().any(is_here)
 }
 
 /// Merges the answer to a push/pull that this node has started. With `ignore_old`, user events that are older
@@ -129,16 +127,10 @@ pub fn lists_this_node(cx: &Context<'_>, result: &Result<Option<&StreamMessage<'
 pub fn merge_reply(
     cx: &mut Context<'_>,
     liveness: &mut Liveness,
-    result: Result<Option<&StreamMessage<'_>>, Failure>,
+    remote: &PushPull<'_>,
     ignore_old: bool,
 ) -> Result<(), Failure> {
-    merge(
-        cx,
-        liveness,
-        peer_state_in(result)?,
-        StateSource::Reply { ignore_old },
-    )
-    .map_err(Failure::protocol)
+    merge(cx, liveness, remote, StateSource::Reply { ignore_old }).map_err(Failure::protocol)
 }
 
 /// Extracts the peer's state from the result of a push/pull. Any other reply is an error.
@@ -195,17 +187,14 @@ fn merge(
     version::check(theirs.chain(ours))?;
     note_refused_nodes(cx, &remote.refused);
 
-    liveness.is_catching_up = is_catch_up_merge(cx, &liveness.view.members, remote);
+    let is_catching_up = is_catch_up_merge(cx, &liveness.view.members, remote);
     // Updates that are spreading now may miss both this list and this node, which few members know yet. A restarted node
     // asks several members anyway.
-    if liveness.is_catching_up && cx.delegate.unmet().is_empty() {
+    if is_catching_up && cx.delegate.unmet().is_empty() {
         let at = cx.now + cx.config.profile.gossip_interval * JOIN_SPREAD_INTERVALS;
         cx.timers.set(at, Timer::AfterJoin);
     }
-    for node in &remote.nodes {
-        merge_node(cx, liveness, node);
-    }
-    liveness.is_catching_up = false;
+    liveness.merge_list(cx, &remote.nodes, is_catching_up);
 
     match side {
         _ if remote.user_state.is_empty() => {}
@@ -238,14 +227,7 @@ fn is_catch_up_merge(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>)
 
 /// Returns true if the peer's reply lacks many of this node's live members. This node may have merged them
 /// without a broadcast, so gossip will not bring them to the peer.
-pub fn peer_lacks_many_members(
-    cx: &Context<'_>,
-    members: &Members,
-    result: &Result<Option<&StreamMessage<'_>>, Failure>,
-) -> bool {
-    let Ok(Some(StreamMessage::PushPull(remote))) = result else {
-        return false;
-    };
+pub fn peer_lacks_many_members(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) -> bool {
     ranges::are_enabled(cx) && members_unknown_to_peer(cx, members, remote).len() >= MIN_MEMBERS_FOR_RANGES
 }
 
@@ -267,52 +249,6 @@ fn members_unknown_to_peer<'a>(
     let names = records.filter(|record| !record.state.is_gone());
     let names = names.map(|record| &*record.facts.name);
     names.filter(|name| !cx.is_me(name)).collect()
-}
-
-/// Merges the entry of one node in a peer's state, as if it were a message about that node.
-fn merge_node(cx: &mut Context<'_>, liveness: &mut Liveness, node: &PushNodeState<'_>) {
-    match node.state {
-        0 => {
-            let alive = Alive {
-                incarnation: node.incarnation,
-                node: node.name,
-                addr: node.addr,
-                port: node.port,
-                meta: node.meta,
-                vsn: node.vsn,
-                reached: false,
-            };
-            liveness.handle_alive(cx, &alive);
-        }
-        3 => liveness.handle_dead(cx, node.name, node.incarnation, node.name),
-        // If the peer lists a node as dead, this node only suspects it, so that it can refute.
-        state => {
-            if state == State::Suspect.code()
-                && liveness.view.members.find(node.name).is_none()
-                && let Some(addr) = RawAddr::from_bytes(node.addr)
-            {
-                cx.delegate.unknown_suspect(Facts {
-                    name: node.name.into(),
-                    addr,
-                    port: node.port,
-                    meta: node.meta.into(),
-                    vsn: [0; 6],
-                });
-            }
-            // A suspicion in this node's name counts as a confirmation, which all members broadcast again. An
-            // overloaded node does not add to that traffic.
-            let is_other_suspect = state == State::Suspect.code() && !cx.is_me(node.name);
-            if is_other_suspect && cx.slowness.is_overloaded(cx.now, &liveness.view.members) {
-                return;
-            }
-            liveness.suspect(cx, node.name, node.incarnation, &cx.config.facts.name);
-            if state == State::Dead.code() {
-                liveness
-                    .suspects
-                    .verify_reported_death(cx, &mut liveness.view, node.name);
-            }
-        }
-    }
 }
 
 /// Counts the entries of a peer's list that the decoder has rejected, and logs the first one. Every push/pull
@@ -431,7 +367,7 @@ mod tests {
             let (mut swim, mut env) = after_late_timers(99, late_timers);
             let (liveness, mut listed) = (&mut swim.detector.liveness, record(1));
             listed.state = state;
-            merge_node(&mut env.at(Time::ZERO), liveness, &wire_node(&listed));
+            liveness.merge_list(&mut env.at(Time::ZERO), &[wire_node(&listed)], false);
             assert_eq!(liveness.suspects.len(), suspects, "{late_timers}, {state:?}");
         }
     }
@@ -442,7 +378,7 @@ mod tests {
         let mut listed = swim.members().own().unwrap().clone();
         listed.state = State::Suspect;
         let liveness = &mut swim.detector.liveness;
-        merge_node(&mut env.at(Time::ZERO), liveness, &wire_node(&listed));
+        liveness.merge_list(&mut env.at(Time::ZERO), &[wire_node(&listed)], false);
         assert!(swim.members().own().unwrap().incarnation > listed.incarnation);
     }
 }

@@ -82,8 +82,7 @@ impl Crossing {
         let sites = members.sites();
         self.own_site = sites.get(own).cloned().unwrap_or_default();
         for &id in changed {
-            let is_live = members.get(id).is_some_and(|record| !record.state.is_gone());
-            if is_live && !self.own_site.ids.contains(&id) {
+            if members.is_live(id) && !self.own_site.ids.contains(&id) {
                 self.remote_hosts.insert(id);
             } else {
                 self.remote_hosts.remove(id);

@@ -151,8 +151,7 @@ impl Sender {
 
         // Dead or unreachable targets get a copy of another target's packet. The copy does not count against
         // the retransmit limit, which is low, because such a target most likely does not receive it.
-        let is_reachable =
-            |id: NodeId| !relays.needs_relay(id) && members.get(id).is_some_and(|it| !it.state.is_gone());
+        let is_reachable = |id: NodeId| !relays.needs_relay(id) && members.is_live(id);
         let (reachable, unreachable): (Vec<_>, Vec<_>) = targets
             .into_iter()
             .partition(|target| members.find(&target.name).is_some_and(is_reachable));

@@ -18,7 +18,7 @@ use crate::swim::members::near::is_same_host;
 use crate::swim::members::{Facts, NodeId, Record, State, may_claim};
 use crate::swim::view::refuse_incarnation;
 use crate::swim::{Context, PeerError, encoded};
-use crate::wire::message::{Alive, Dead};
+use crate::wire::message::Alive;
 
 impl Liveness {
     /// Handles an encoded alive message without decoding it, if it repeats what is known of a member or only
@@ -49,20 +49,11 @@ impl Liveness {
             Some(id) => self.update_member(cx, id, &claim),
             None => self.add_member(cx, &claim),
         }
-        if alive.reached {
-            self.handle_reached(cx, alive.node, alive.incarnation);
-        }
-    }
-
-    /// Handles the `reached` flag of an alive message: a peer has got an answer from the member in this
-    /// incarnation.
-    fn handle_reached(&mut self, cx: &mut Context<'_>, name: &str, incarnation: u32) {
-        let members = &self.view.members;
-        let is_current = |id: &NodeId| {
-            let record = members.get(*id);
-            record.is_some_and(|record| record.incarnation == incarnation && record.state == State::Alive)
-        };
-        if let Some(id) = members.find(name).filter(is_current) {
+        // With this flag, a peer reports that the member has answered it in this incarnation.
+        if alive.reached
+            && let Some((id, record)) = self.view.members.entry(alive.node)
+            && (record.incarnation, record.state) == (alive.incarnation, State::Alive)
+        {
             self.note_reached(cx, id);
         }
     }
@@ -234,34 +225,31 @@ impl Liveness {
 
     /// Continues the check of an address that another node claims for this member. If no node with the name
     /// answers at the address in question, the new address is accepted.
-    pub fn tick_dispute(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        let unanswered = self.disputes.tick(cx, &mut self.view, id);
-        let Some((claimed, incarnation)) = unanswered else {
-            return;
-        };
-
+    ///
+    /// If the member is this node, returns the address: members still list it there, so the caller announces a move.
+    pub fn tick_dispute(&mut self, cx: &mut Context<'_>, id: NodeId) -> Option<SocketAddr> {
+        let (claimed, incarnation) = self.disputes.tick(cx, &mut self.view, id)?;
         if id == self.view.members.me() {
-            if !self.has_left() {
-                debug!(target: "memberlist", "No member at {} answers to this node's name", claimed.socket());
-                self.view.refute(cx, incarnation);
-                self.vacated_addr = Some(claimed.socket());
+            if self.has_left() {
+                return None;
             }
-            return;
+            debug!(target: "memberlist", "No member at {} answers to this node's name", claimed.socket());
+            self.view.refute(cx, incarnation);
+            return Some(claimed.socket());
         }
 
         // Keep the record unless the claimed incarnation is higher. A node at the claimed address will
         // receive the record and refute it.
         let is_older =
             |record: &&Record| record.facts.name == claimed.name && record.incarnation < incarnation;
-        let Some(record) = self.view.members.get(id).filter(is_older) else {
-            return;
-        };
+        let record = self.view.members.get(id).filter(is_older)?;
 
         info!(target: "memberlist", "Updating address for {} from {}:{}, where it does not answer, to {}:{}",
             claimed.name, record.facts.addr, record.facts.port, claimed.addr, claimed.port);
         self.disputes.note_move(cx.now, id, record.facts.socket());
         let facts = cx.config.pool.share(claimed);
         self.accept_alive(cx, id, Some(facts), incarnation, true);
+        None
     }
 
     /// Broadcasts a leave for this node's old address, after its own ping to that address has come back to
@@ -275,12 +263,8 @@ impl Liveness {
         if let Some(incarnation) = self.disputes.claimed(me)
             && !self.has_left()
         {
-            let name = &cx.config.facts.name;
-            let left = Dead {
-                incarnation,
-                node: name,
-                from: name,
-            };
+            let own = &cx.config.facts;
+            let left = own.dead(&own.name, incarnation);
             let sender = &mut self.view.sender;
             sender.broadcast(Subject::Member(me), None, |out| left.encode(out));
         }

@@ -20,18 +20,6 @@ use crate::swim::view::refuse_incarnation;
 use crate::wire::message::{Dead, Suspect};
 
 impl Liveness {
-    /// Suspects a member as if `from` had sent a suspect message. This is for members that a push/pull lists
-    /// as suspect or dead.
-    pub fn suspect(&mut self, cx: &mut Context<'_>, node: &str, incarnation: u32, from: &str) {
-        let suspect = Suspect {
-            from,
-            incarnation,
-            node,
-            refused: false,
-        };
-        self.accuse(cx, &suspect);
-    }
-
     /// Handles an accusation: begins a suspicion, confirms one, or refutes it if this node is accused. Returns true if
     /// the accusation was new, and was broadcast.
     pub fn accuse(&mut self, cx: &mut Context<'_>, suspect: &Suspect<'_>) -> bool {
@@ -200,8 +188,7 @@ impl Liveness {
     /// Finds the accused member. Returns its id and its state, or `None` if the accusation is outdated, or if
     /// its incarnation is too high to be refuted.
     fn accused_member(&self, cx: &mut Context<'_>, node: &str, incarnation: u32) -> Option<(NodeId, State)> {
-        let id = self.view.members.find(node)?;
-        let record = self.view.members.get(id)?;
+        let (id, record) = self.view.members.entry(node)?;
         let current = record.incarnation;
         if incarnation < current {
             return None;

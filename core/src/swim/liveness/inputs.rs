@@ -1,16 +1,58 @@
-//! Dispatches the answers to this component's own pings, and its timers.
+//! Dispatches the entries of a peer's member list, the answers to this component's own pings, and its timers.
 
 use std::sync::Arc;
 
 use super::Liveness;
-use crate::swim::members::Facts;
+use crate::addr::RawAddr;
+use crate::swim::members::{Facts, State};
 use crate::swim::pending::{Purpose, StreamPingResult};
 use crate::swim::suspects::reminders;
 use crate::swim::timers::Timer;
 use crate::swim::{Context, SyncReason};
-use crate::wire::message::Ack;
+use crate::wire::message::{Ack, Alive, PushNodeState};
 
 impl Liveness {
+    /// Merges a peer's member list. With `is_catching_up`, the cluster knows its entries already, so new members are
+    /// not broadcast.
+    pub fn merge_list(&mut self, cx: &mut Context<'_>, nodes: &[PushNodeState<'_>], is_catching_up: bool) {
+        self.is_catching_up = is_catching_up;
+        for node in nodes {
+            match node.state {
+                0 => self.handle_alive(cx, &alive_message(node)),
+                3 => self.handle_dead(cx, node.name, node.incarnation, node.name),
+                _ => self.merge_accused(cx, node),
+            }
+        }
+        self.is_catching_up = false;
+    }
+
+    /// Suspects a member that a peer lists as suspect or dead. Even a dead one gets the chance to refute.
+    fn merge_accused(&mut self, cx: &mut Context<'_>, node: &PushNodeState<'_>) {
+        let is_suspect = node.state == State::Suspect.code();
+        if is_suspect
+            && self.view.members.find(node.name).is_none()
+            && let Some(addr) = RawAddr::from_bytes(node.addr)
+        {
+            cx.delegate.unknown_suspect(Facts {
+                name: node.name.into(),
+                addr,
+                port: node.port,
+                meta: node.meta.into(),
+                vsn: [0; 6],
+            });
+        }
+        // A suspicion in this node's name counts as a confirmation, which all members broadcast again. An
+        // overloaded node does not add to that traffic.
+        if is_suspect && !cx.is_me(node.name) && cx.slowness.is_overloaded(cx.now, &self.view.members) {
+            return;
+        }
+
+        self.accuse(cx, &cx.config.facts.suspect(node.name, node.incarnation));
+        if node.state == State::Dead.code() {
+            self.suspects.verify_reported_death(cx, &mut self.view, node.name);
+        }
+    }
+
     /// Handles the ack of a ping outside the probe cycle. Returns a member with which this node must then start a
     /// push/pull.
     pub(in crate::swim) fn handle_ack(
@@ -73,7 +115,6 @@ impl Liveness {
                     self.declare_failed(cx, id);
                 }
             }
-            Timer::Dispute(id) => self.tick_dispute(cx, id),
             Timer::Return(id) => self.returns.tick(cx, &self.view.members, id),
             Timer::AfterPartition => {
                 let is_over = self.after_partition.tick(cx, &mut self.view, &mut self.returns);
@@ -83,5 +124,17 @@ impl Liveness {
             }
             _ => {}
         }
+    }
+}
+
+fn alive_message<'a>(node: &PushNodeState<'a>) -> Alive<'a> {
+    Alive {
+        incarnation: node.incarnation,
+        node: node.name,
+        addr: node.addr,
+        port: node.port,
+        meta: node.meta,
+        vsn: node.vsn,
+        reached: false,
     }
 }

@@ -10,7 +10,7 @@ use tracing::warn;
 use super::Liveness;
 use crate::swim::Context;
 use crate::swim::local_health::isolation;
-use crate::swim::members::{NodeId, Record, State};
+use crate::swim::members::{NodeId, State};
 use crate::swim::suspects::suspicion::Suspicion;
 use crate::time::Time;
 
@@ -135,12 +135,8 @@ impl Liveness {
         if self.suspects.is_empty() {
             return;
         }
-        let Some(last) = self.isolation.last_sender_if_quiet(cx, interval) else {
-            return;
-        };
-        let is_last = |record: &&Record| !record.state.is_gone() && record.facts.socket() == last;
-        let found = self.view.members.iter().find(is_last);
-        let Some(facts) = found.map(|record| Arc::clone(&record.facts)) else {
+        let last = self.isolation.last_sender_if_quiet(cx, interval);
+        let Some(facts) = last.and_then(|last| self.view.members.live_at(last)).cloned() else {
             return;
         };
         // The ping only has to make the member send something, so nothing waits for its ack.

@@ -69,10 +69,8 @@ impl Liveness {
         }
 
         let suspect = Suspect {
-            from: &cx.config.facts.name,
-            incarnation: known.incarnation,
-            node: &facts.name,
             refused: refused.is_some(),
+            ..cx.config.facts.suspect(&facts.name, known.incarnation)
         };
         self.accuse_after_probe(cx, id, &suspect, indirect.seq_no);
         if let Some(at) = refused {

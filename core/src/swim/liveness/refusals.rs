@@ -28,17 +28,14 @@ impl Liveness {
         let members = &self.view.members;
         evidence::resend_dead_message(cx, members, source, suspect);
 
-        let is_current = |id: &NodeId| {
-            let record = members.get(*id);
-            record.is_some_and(|record| record.incarnation == suspect.incarnation)
-        };
-        let Some(id) = members.find(suspect.node).filter(is_current) else {
+        let entry = members.entry(suspect.node);
+        let Some((id, record)) = entry.filter(|(_, record)| record.incarnation == suspect.incarnation) else {
             return;
         };
 
         if !was_broadcast
             && evidence::direct_accuser(members, source, suspect.from).is_some()
-            && let (Some(suspicion), Some(record)) = (self.suspects.get_mut(id), members.get(id))
+            && let Some(suspicion) = self.suspects.get_mut(id)
         {
             reminders::forward(cx, suspicion, record);
         }

@@ -3,6 +3,7 @@ mod claims;
 mod isolation;
 mod reminders;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,19 @@ use crate::time::Time;
 use crate::wire::message::{Alive, Dead, Suspect};
 
 const T0: Time = Time::ZERO;
+
+impl Liveness {
+    /// Suspects a member as if `from` had sent a suspect message.
+    pub fn suspect(&mut self, cx: &mut Context<'_>, node: &str, incarnation: u32, from: &str) {
+        let suspect = Suspect {
+            from,
+            incarnation,
+            node,
+            refused: false,
+        };
+        self.accuse(cx, &suspect);
+    }
+}
 
 fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> Dead<'a> {
     Dead {

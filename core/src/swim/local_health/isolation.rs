@@ -185,9 +185,8 @@ impl Isolation {
         if self.is_isolated() {
             return false;
         }
-        let others = members.iter().filter(|member| !member.state.is_gone());
         // If only one other member is left, its silence says nothing about this node.
-        let min_silent = others.skip(1).take(MIN_SILENT_MEMBERS).count().max(2);
+        let min_silent = members.live().skip(1).take(MIN_SILENT_MEMBERS).count().max(2);
         let since = self.evidence.find_isolation(min_silent);
         if let Some(since) = since {
             self.evidence.begin(since);

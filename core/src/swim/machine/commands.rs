@@ -2,12 +2,17 @@
 
 use std::net::SocketAddr;
 
+use tracing::warn;
+
 use super::Swim;
-use crate::swim::Context;
 use crate::swim::delegate::{Contact, JoinId};
 use crate::swim::gossip::queue::Token;
 use crate::swim::members::Members;
+use crate::swim::pending::Exchange;
 use crate::swim::sites::SiteSettings;
+use crate::swim::view::View;
+use crate::swim::{Context, encoded};
+use crate::wire::message::StreamMessage;
 
 impl Swim {
     /// Enables site-aware failure detection: among the members of its own site, this node uses the timing in
@@ -38,13 +43,16 @@ impl Swim {
     /// Announces new metadata of this node. `token` is reported by `Swim::take_finished_broadcasts` when the
     /// broadcast has ended.
     pub fn set_meta(&mut self, cx: &mut Context<'_>, meta: Vec<u8>, token: Token) {
-        self.detector.set_meta(cx, meta, token);
+        self.detector
+            .announce(cx, Some(token), |facts| facts.meta = meta.into());
         self.path.note_own_tags(cx, &mut self.detector);
     }
 
     /// Sends a message of the delegate over a stream of its own.
     pub fn send_stream(&mut self, cx: &mut Context<'_>, to: SocketAddr, bytes: &[u8]) {
-        self.detector.send_stream(cx, to, bytes);
+        let plain = encoded(|out| StreamMessage::User(bytes).encode(out));
+        let timeout = cx.config.profile.tcp_timeout;
+        cx.dial(Exchange::UserMessage(to), to, plain, timeout);
     }
 
     /// Relays a copy of a message to a member that this node may not reach. Call this after the message was sent to
@@ -53,7 +61,21 @@ impl Swim {
     /// If another member is known to reach `to`, `relay` goes to that member, which passes the message on.
     /// `relay` is `None` if the message is too long for that.
     pub(crate) fn relay_if_unreachable(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
-        self.detector.relay_if_unreachable(cx, to, relay);
+        let View { members, relays, .. } = &self.detector.liveness.view;
+        let Some(helper) = members.find(to).and_then(|id| relays.relay_for(members, id)) else {
+            // The message may contain keys.
+            zeroize::Zeroize::zeroize(&mut { relay });
+            return;
+        };
+        match relay {
+            Some(relay) => cx.delegate.send(helper.socket(), relay, false),
+            None => warn!(
+                target: "memberlist",
+                "A response to {to} is too large for {} to relay, and may be lost: this host may have no direct path \
+                 to {to}",
+                helper.name
+            ),
+        }
     }
 
     /// Cancels the retransmission to other sites of those user messages for which `keep` returns false.

@@ -22,7 +22,7 @@ impl Swim {
 
     /// The incarnation of this node.
     pub fn incarnation(&self) -> u32 {
-        self.own_record().map_or(0, |me| me.incarnation)
+        self.members().own_incarnation()
     }
 
     /// Returns true if another node is listed as alive or suspect.
@@ -74,11 +74,9 @@ impl Swim {
     /// The number of recent suspect and dead messages about this node, or 0 if they are too few to suggest a
     /// fault of this host.
     pub(crate) fn recent_accusations(&self) -> usize {
-        let heard = self.detector.liveness.isolation.last_heard();
-        self.detector
-            .liveness
-            .accusations
-            .count(heard, self.members().len() - 1)
+        let liveness = &self.detector.liveness;
+        let heard = liveness.isolation.last_heard();
+        liveness.accusations.count(heard, self.members().len() - 1)
     }
 
     pub(crate) fn outages_after(&self, number: u64) -> Vec<crate::swim::Outage> {

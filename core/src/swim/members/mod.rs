@@ -9,7 +9,7 @@ pub(crate) mod site_index;
 pub(crate) mod sorted;
 pub mod version;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use crate::slots::reserve_an_eighth;
 use crate::swim::members::forgotten::RemovedIncarnations;
 use crate::swim::members::site_index::{HostsBySite, SiteIndex};
 use crate::time::Time;
-use crate::wire::message::{Alive, Ping};
+use crate::wire::message::{Alive, Dead, Ping, Suspect};
 
 /// The oldest memberlist protocol that answers a ping over a stream.
 const PMAX_STREAM_PING: u8 = 3;
@@ -90,8 +90,27 @@ impl Facts {
         }
     }
 
+    /// The message by which this member accuses the member named `node`.
+    pub(crate) fn suspect<'a>(&'a self, node: &'a str, incarnation: u32) -> Suspect<'a> {
+        Suspect {
+            from: &self.name,
+            incarnation,
+            node,
+            refused: false,
+        }
+    }
+
+    /// The message by which this member declares the member named `node` dead. With its own name, it is a leave.
+    pub(crate) fn dead<'a>(&'a self, node: &'a str, incarnation: u32) -> Dead<'a> {
+        Dead {
+            incarnation,
+            node,
+            from: &self.name,
+        }
+    }
+
     /// The socket address for packets to the node.
-    pub fn socket(&self) -> std::net::SocketAddr {
+    pub fn socket(&self) -> SocketAddr {
         self.addr.socket(self.port)
     }
 }
@@ -247,6 +266,11 @@ impl Members {
         self.get(self.me)
     }
 
+    /// The incarnation of this node itself.
+    pub(crate) fn own_incarnation(&self) -> u32 {
+        self.own().map_or(0, |me| me.incarnation)
+    }
+
     /// Returns true if another member is alive or suspect.
     pub fn has_others(&self) -> bool {
         let mut others = self.order.iter().filter(|id| **id != self.me);
@@ -305,11 +329,6 @@ impl Members {
 
     fn place(&self, id: NodeId) -> Place {
         self.get(id).map_or(0, |record| place(&record.facts.name))
-    }
-
-    /// Returns true if a node is alive or suspect, and so has a place on the ring.
-    fn is_live(&self, id: NodeId) -> bool {
-        self.get(id).is_some_and(|record| !record.state.is_gone())
     }
 
     /// All other members on the ring, in order, starting after `id`. The first slice goes up to the end of
@@ -444,6 +463,12 @@ impl Members {
         self.table.find(name)
     }
 
+    /// The id and the record of the node with this name.
+    pub(crate) fn entry(&self, name: &str) -> Option<(NodeId, &Record)> {
+        let id = self.find(name)?;
+        Some((id, self.get(id)?))
+    }
+
     /// The record with this id, if it is still listed.
     pub fn get(&self, id: NodeId) -> Option<&Record> {
         self.table.get(id)
@@ -463,6 +488,27 @@ impl Members {
     /// All records, in the probe order.
     pub fn iter(&self) -> impl Iterator<Item = &Record> + Clone {
         self.order.iter().filter_map(|&id| self.table.get(id))
+    }
+
+    /// Returns true if this member is alive or suspect.
+    pub(crate) fn is_live(&self, id: NodeId) -> bool {
+        self.get(id).is_some_and(|record| !record.state.is_gone())
+    }
+
+    /// The records of all live members, in the probe order. This node is among them.
+    pub(crate) fn live(&self) -> impl Iterator<Item = &Record> {
+        self.iter().filter(|record| !record.state.is_gone())
+    }
+
+    /// The facts of the live member with this name.
+    pub(crate) fn live_named(&self, name: &str) -> Option<&Arc<Facts>> {
+        live_facts(&self.table, self.find(name)?)
+    }
+
+    /// The facts of the live member at this address.
+    pub(crate) fn live_at(&self, addr: SocketAddr) -> Option<&Arc<Facts>> {
+        let mut facts = self.live().map(|record| &record.facts);
+        facts.find(|facts| facts.socket() == addr)
     }
 
     /// The member at this index of the probe order.

@@ -200,13 +200,10 @@ impl Gateway {
     pub(crate) fn guest_counts(&self, now: Time, own: IpAddr, members: &Members) -> GuestCounts {
         let mut counts = GuestCounts::default();
         for (&port, guest) in &self.guests {
-            let member = members
-                .by_name(&guest.name)
-                .filter(|record| !record.state.is_gone());
             let is_refreshed = guest.route.is_some() && now.since(guest.refreshed_at) < SPARE_TIMEOUT;
-            match member {
-                Some(member) if member.facts.socket() == SocketAddr::new(own, port) => counts.active += 1,
-                Some(member) if is_refreshed && has_tag(&member.facts.meta, GUEST) => counts.spare += 1,
+            match members.live_named(&guest.name) {
+                Some(member) if member.socket() == SocketAddr::new(own, port) => counts.active += 1,
+                Some(member) if is_refreshed && has_tag(&member.meta, GUEST) => counts.spare += 1,
                 _ => counts.departed += 1,
             }
         }
@@ -273,7 +270,7 @@ impl Gateway {
             return;
         };
         let own_ip = cx.config.facts.addr.ip();
-        for record in members.iter().filter(|record| !record.state.is_gone()) {
+        for record in members.live() {
             let facts = &record.facts;
             let is_guest = facts.addr.ip() == own_ip && ports.contains(&facts.port) && !cx.is_me(&facts.name);
             let is_free =

@@ -265,16 +265,11 @@ impl Path {
                 .joins
                 .allow_next_preview(cx, &detector.liveness.view.members),
             Timer::Address => self.address_selector.handle_timer(cx, detector),
-            Timer::Dispute(_) => {
-                detector.handle_timer(cx, timer);
-                if let Some(vacated_addr) = detector.liveness.vacated_addr.take()
+            Timer::Dispute(id) => {
+                if let Some(old_addr) = detector.liveness.tick_dispute(cx, id)
                     && self.address_selector.is_monitored()
                 {
-                    detector.reclaim_name(
-                        cx,
-                        vacated_addr,
-                        self.address_selector.is_own_socket(vacated_addr),
-                    );
+                    detector.reclaim_name(cx, old_addr, self.address_selector.is_own_socket(old_addr));
                 }
             }
             Timer::DialBack(id) => self.gateway.dial_backs().end(cx, StreamId(id), false),

@@ -96,10 +96,7 @@ impl Nearby {
     /// Corrects the routes whose members have failed, left or moved. [`Nearby::note_member`] has handled all
     /// other changes, so a node without routes has nothing to do.
     fn correct_stale_routes(&mut self, cx: &mut Context<'_>, members: &Members) {
-        let lives_at = |name: &str, at: SocketAddr| {
-            let record = members.by_name(name);
-            record.is_some_and(|record| !record.state.is_gone() && record.facts.socket() == at)
-        };
+        let lives_at = |name: &str, at| members.live_named(name).is_some_and(|facts| facts.socket() == at);
         let sought =
             LazyCell::new(|| BTreeSet::from_iter(cx.delegate.sought().iter().map(|facts| facts.socket())));
         let routes = self.routes.iter().filter(|(at, route)| {
@@ -133,10 +130,9 @@ impl Nearby {
         self.address_successors.retain(|at, _| !is_selected(at));
         let mut known = BTreeMap::new();
         let sought = cx.delegate.sought();
-        let live = members.iter().filter(|record| !record.state.is_gone());
         // Live members come last and win, because one may have the address of a failed member.
         let all = sought.iter().map(|facts| (facts, false));
-        for (facts, is_live) in all.chain(live.map(|record| (&record.facts, true))) {
+        for (facts, is_live) in all.chain(members.live().map(|record| (&record.facts, true))) {
             let at = facts.socket();
             if is_selected(&at) && (may_have_near_address(&facts.meta) || known.contains_key(&at)) {
                 let earlier = known.insert(at, (facts, is_live));

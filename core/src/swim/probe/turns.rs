@@ -103,7 +103,7 @@ impl ProbeTurns {
                 continue;
             };
             self.probed += 1;
-            if id != members.me() && members.get(id).is_some_and(|record| !record.state.is_gone()) {
+            if id != members.me() && members.is_live(id) {
                 return Some(id);
             }
         }

@@ -121,15 +121,11 @@ impl ReturnChecks {
     /// Ends the check, and reports the member's return to the Serf layer. Returns false if no check was
     /// running.
     fn end(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) -> bool {
-        let Some(returned) = self.pending.remove(&id) else {
-            return false;
-        };
-        cx.pending_requests.close(returned.seq_no);
-        cx.timers.stop(Timer::Return(id));
-        if let Some(record) = members.get(id) {
+        let was_running = self.forget(cx, id);
+        if was_running && let Some(record) = members.get(id) {
             cx.delegate.member_answered(cx.now, &record.facts);
         }
-        true
+        was_running
     }
 
     /// Confirms a member's return, because it has answered this node or a peer. The confirmation is
@@ -157,12 +153,14 @@ impl ReturnChecks {
         self.ids().find(is_there)
     }
 
-    /// Cancels the check, because the member has failed again.
-    pub fn forget(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        if let Some(returned) = self.pending.remove(&id) {
-            cx.pending_requests.close(returned.seq_no);
-            cx.timers.stop(Timer::Return(id));
-        }
+    /// Cancels the check without a report. Returns false if no check was running.
+    pub fn forget(&mut self, cx: &mut Context<'_>, id: NodeId) -> bool {
+        let Some(returned) = self.pending.remove(&id) else {
+            return false;
+        };
+        cx.pending_requests.close(returned.seq_no);
+        cx.timers.stop(Timer::Return(id));
+        true
     }
 
     /// Returns true if this member has returned and has not answered yet.

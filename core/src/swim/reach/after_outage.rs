@@ -97,11 +97,7 @@ impl AfterOutage {
             return;
         }
 
-        let peer = view
-            .members
-            .iter()
-            .find(|record| record.facts.socket() == from && !record.state.is_gone());
-        let Some(peer) = peer.map(|record| Arc::clone(&record.facts)) else {
+        let Some(peer) = view.members.live_at(from).cloned() else {
             return;
         };
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::swim::Context;
-use crate::swim::members::{Facts, Members, NodeId, State};
+use crate::swim::members::{Facts, Members, State};
 use crate::swim::pending::Purpose;
 use crate::swim::reach::after_failure::ReturnChecks;
 use crate::swim::timers::Timer;
@@ -112,7 +112,8 @@ impl AfterPartition {
         let mut next: Option<Time> = None;
         for mut target in std::mem::take(&mut self.targets) {
             if target.acked
-                && let Some(id) = find_live(&view.members, &target.facts.name)
+                && let Some(id) = view.members.find(&target.facts.name)
+                && view.members.is_live(id)
             {
                 returns.note_reached(cx, view, id);
             }
@@ -148,7 +149,7 @@ impl AfterPartition {
         // The same packet may bring a refutation, so the member's state is checked a moment later.
         cx.timers
             .set_earliest(cx.now + BATCH_INTERVAL, Timer::AfterPartition);
-        let needs_push_pull = find_live(members, &facts.name).is_none() && self.push_pulls < MAX_PUSH_PULLS;
+        let needs_push_pull = members.live_named(&facts.name).is_none() && self.push_pulls < MAX_PUSH_PULLS;
         self.push_pulls += usize::from(needs_push_pull);
         needs_push_pull.then_some(facts)
     }
@@ -161,9 +162,9 @@ impl AfterPartition {
         returns: &ReturnChecks,
         target: &Target,
     ) -> bool {
-        let state = members.by_name(&target.facts.name).map(|record| record.state);
-        let is_back = |id| state == Some(State::Alive) && !returns.awaits(id);
-        if state == Some(State::Left) || members.find(&target.facts.name).is_some_and(is_back) {
+        if let Some((id, record)) = members.entry(&target.facts.name)
+            && (record.state == State::Left || record.state == State::Alive && !returns.awaits(id))
+        {
             return false;
         }
         let timeout = (ping_interval(cx) * TIMEOUT_PINGS).max(MIN_TIMEOUT);
@@ -186,13 +187,6 @@ fn ping_failed(cx: &mut Context<'_>, members: &Members, target: &Target) {
         }
         _ => cx.ping(&target.facts, target.seq_no),
     }
-}
-
-/// The member with this name, if it is listed as alive or suspect.
-fn find_live(members: &Members, name: &str) -> Option<NodeId> {
-    let id = members.find(name)?;
-    let record = members.get(id)?;
-    (!record.state.is_gone()).then_some(id)
 }
 
 #[cfg(test)]

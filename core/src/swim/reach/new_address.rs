@@ -194,7 +194,7 @@ impl AddressDisputes {
         // Members that list one of the two nodes send no gossip to the other. But both must learn of the
         // conflict. Otherwise only one of them starts a vote, and if the votes are evenly split, both stay.
         if id != members.me() {
-            maybe_send_correction(cx, members, dispute.claimed.socket(), &known, record.incarnation);
+            maybe_send_correction(cx, members, dispute.claimed.socket(), record);
         }
     }
 
@@ -232,26 +232,14 @@ impl AddressDisputes {
         if cx.is_me(accuser) || node == accuser {
             return;
         }
-        let Some(id) = members
-            .find(node)
-            .filter(|id| self.old_addr(cx.now, *id).is_some())
-        else {
-            return;
-        };
 
-        let is_newer = |record: &&Record| record.state == State::Alive && record.incarnation > incarnation;
-        let accuser = members
-            .by_name(accuser)
-            .filter(|accuser| !accuser.state.is_gone());
-
-        if let (Some(record), Some(accuser)) = (members.get(id).filter(is_newer), accuser) {
-            maybe_send_correction(
-                cx,
-                members,
-                accuser.facts.socket(),
-                &record.facts,
-                record.incarnation,
-            );
+        if let Some((id, record)) = members.entry(node)
+            && self.old_addr(cx.now, id).is_some()
+            && record.state == State::Alive
+            && record.incarnation > incarnation
+            && let Some(accuser) = members.live_named(accuser)
+        {
+            maybe_send_correction(cx, members, accuser.socket(), record);
         }
     }
 
@@ -273,16 +261,10 @@ impl AddressDisputes {
 
 /// Sends a member's alive message to a node, with a probability such that on average [`MEAN_CORRECTORS`]
 /// members do so.
-fn maybe_send_correction(
-    cx: &mut Context<'_>,
-    members: &Members,
-    to: SocketAddr,
-    facts: &Facts,
-    incarnation: u32,
-) {
+fn maybe_send_correction(cx: &mut Context<'_>, members: &Members, to: SocketAddr, record: &Record) {
     let chance = MEAN_CORRECTORS / members.len() as f64;
     if cx.rng.random::<f64>() < chance {
-        let plain = encoded(|out| facts.alive(incarnation).encode(out));
+        let plain = encoded(|out| record.facts.alive(record.incarnation).encode(out));
         cx.delegate.send(to, plain, false);
     }
 }

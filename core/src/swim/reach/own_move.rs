@@ -105,13 +105,7 @@ impl MoveNotices {
         if self.open.values().all(|notice| notice.facts.name != facts.name) {
             self.sends_pings = true;
             self.deadline = cx.now + MOVE_TIMEOUT;
-            let notice = MoveNotice {
-                facts,
-                sent: 0,
-                due: cx.now,
-            };
-            self.open
-                .insert(cx.pending_requests.open(Purpose::MoveNotice), notice);
+            self.open_notice(cx, facts);
             self.tick(cx, members);
         }
     }
@@ -156,19 +150,22 @@ impl MoveNotices {
         self.confirmed = self.old_addr_answers.then(BTreeMap::new);
         self.sends_pings = self.old_addr_answers || may_have_serf;
         self.deadline = cx.now + MOVE_TIMEOUT;
-        let others = members
-            .iter()
-            .filter(|record| !record.state.is_gone() && !cx.config.facts.name.eq(&record.facts.name));
-        for record in others {
-            let notice = MoveNotice {
-                facts: Arc::clone(&record.facts),
-                sent: 0,
-                due: cx.now,
-            };
-            self.open
-                .insert(cx.pending_requests.open(Purpose::MoveNotice), notice);
+        for record in members.live() {
+            if !cx.is_me(&record.facts.name) {
+                self.open_notice(cx, Arc::clone(&record.facts));
+            }
         }
         self.tick(cx, members);
+    }
+
+    fn open_notice(&mut self, cx: &mut Context<'_>, facts: Arc<Facts>) {
+        let seq_no = cx.pending_requests.open(Purpose::MoveNotice);
+        let notice = MoveNotice {
+            facts,
+            sent: 0,
+            due: cx.now,
+        };
+        self.open.insert(seq_no, notice);
     }
 
     /// Sends the packets that are due.

@@ -38,7 +38,7 @@ use crate::swim::view::View;
 use crate::swim::{Context, encoded};
 use crate::time::Time;
 use crate::timers::Backoff;
-use crate::wire::message::{Dead, Suspect};
+use crate::wire::message::Suspect;
 
 /// The average number of members that check a suspect themselves. More than two are needed, because some of
 /// them check with a delay.
@@ -445,11 +445,8 @@ impl Suspects {
         let me = members.me();
 
         let mut others: Vec<Arc<Facts>> = members
-            .iter()
-            .filter(|record| {
-                let name = &record.facts.name;
-                !record.state.is_gone() && !cx.is_me(name) && *name != suspect.name
-            })
+            .live()
+            .filter(|record| !cx.is_me(&record.facts.name) && record.facts.name != suspect.name)
             .map(|record| Arc::clone(&record.facts))
             .collect();
         others.sort_by_cached_key(|facts| {
@@ -524,7 +521,7 @@ impl Suspects {
             let member = members.by_name(name);
             member.is_some_and(|member| member.state == State::Alive)
         };
-        let others = members.iter().filter(|member| !member.state.is_gone());
+        let others = members.live();
         // This node and the suspect cannot be witnesses.
         let wanted = others.skip(2).take(profile.evidence_confirmations).count();
         let witnesses = evidence.witnesses.iter();
@@ -572,10 +569,8 @@ impl Suspects {
 /// Builds the suspect message by which this node reports that a member's host has refused a connection.
 fn refusal<'a>(own: &'a Facts, facts: &'a Facts, incarnation: u32) -> Suspect<'a> {
     Suspect {
-        from: &own.name,
-        incarnation,
-        node: &facts.name,
         refused: true,
+        ..own.suspect(&facts.name, incarnation)
     }
 }
 
@@ -622,11 +617,7 @@ pub fn resend_dead_message(
     if let Some(record) = known.filter(is_dead)
         && let Some(accuser) = direct_accuser(members, source, suspect.from)
     {
-        let dead = Dead {
-            incarnation: record.incarnation,
-            node: suspect.node,
-            from: &cx.config.facts.name,
-        };
+        let dead = cx.config.facts.dead(suspect.node, record.incarnation);
         let plain = encoded(|out| dead.encode(out));
         cx.send(&accuser.facts, plain);
     }

@@ -15,7 +15,6 @@ use crate::swim::members::{NodeId, Record};
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
 use crate::swim::{Context, encoded};
-use crate::wire::message::Suspect;
 
 /// With more suspects than this, a node sends only one reminder for each that it has merely heard of. Repeats
 /// from all members would flood the relay when a whole site fails behind it.
@@ -71,12 +70,7 @@ fn send_to_relay(cx: &mut Context<'_>, view: &View, id: NodeId, record: &Record)
     let Some(relay) = view.relays.relay_for(&view.members, id) else {
         return;
     };
-    let suspect = Suspect {
-        from: &cx.config.facts.name,
-        incarnation: record.incarnation,
-        node: &record.facts.name,
-        refused: false,
-    };
+    let suspect = cx.config.facts.suspect(&record.facts.name, record.incarnation);
     let plain = encoded(|out| suspect.encode(out));
     cx.send(&relay, plain);
 }

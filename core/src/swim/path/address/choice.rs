@@ -12,7 +12,7 @@ use super::candidates::FAILOVER_GRACE;
 use super::check::{ConnectivityCheck, Evidence, Quorum};
 use super::retest::RetestSchedule;
 use super::survey::MemberListSummary;
-use super::transition::{TransitionReason, own_incarnation};
+use super::transition::TransitionReason;
 use super::watch::{Witnesses, monitor_interval};
 use super::{AddressPolicy, AddressSelector, CheckGoal, Obstacle, State};
 use crate::swim::detector::Detector;
@@ -95,7 +95,7 @@ impl AddressSelector {
             self.cancel_check(cx);
             self.enter_state(State::Relayed, TransitionReason::Port);
         }
-        self.monitor.restart(cx, own_incarnation(detector));
+        self.monitor.restart(cx, detector.members().own_incarnation());
 
         if was_member && self.has_contacted_member {
             let peer = self.monitor.recent_peer(cx);
@@ -175,10 +175,8 @@ impl AddressSelector {
         };
 
         let members = detector.members();
-        let can_test = |record: &Record| {
-            !record.state.is_gone() && !cx.is_me(&record.facts.name) && !has_tag(&record.facts.meta, GUEST)
-        };
-        if Some(home) == self.candidates.chosen() || members.iter().any(can_test) {
+        let can_test = |record: &Record| !cx.is_me(&record.facts.name) && !has_tag(&record.facts.meta, GUEST);
+        if Some(home) == self.candidates.chosen() || members.live().any(can_test) {
             return;
         }
 

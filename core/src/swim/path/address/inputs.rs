@@ -11,7 +11,7 @@ use super::check::Evidence;
 use super::hold_down::HoldDowns;
 use super::retest::RetestSchedule;
 use super::survey::{MemberListSummary, OwnEntry, is_from_other_cluster};
-use super::transition::{TransitionReason, own_incarnation};
+use super::transition::TransitionReason;
 use super::watch::Witnesses;
 use super::{AddressPolicy, AddressSelector, CheckGoal, LocalAddress, State};
 use crate::swim::delegate::Contact;
@@ -109,7 +109,7 @@ impl AddressSelector {
     /// been suspended and be in another network now.
     pub fn note_process_stall(&mut self, cx: &mut Context<'_>, detector: &Detector, pause: Duration) {
         if self.policy != AddressPolicy::Static && pause > SUSPEND_THRESHOLD {
-            self.monitor.restart(cx, own_incarnation(detector));
+            self.monitor.restart(cx, detector.members().own_incarnation());
             // A dial-back may have failed only because this process was suspended.
             self.cancel_check(cx);
             self.retest_schedule.due_at = self.retest_schedule.due_at.min(cx.now + RECHECK_PERIOD);
@@ -365,7 +365,7 @@ impl AddressSelector {
         if self.state != State::Direct && !must_wait {
             self.cancel_check(cx);
             self.enter_state(State::Direct, TransitionReason::Contact);
-            self.monitor.restart(cx, own_incarnation(detector));
+            self.monitor.restart(cx, detector.members().own_incarnation());
         }
 
         if !self.is_own_socket(survey.peer) {
@@ -453,7 +453,7 @@ impl AddressSelector {
             Duration::ZERO
         };
 
-        self.monitor.restart(cx, own_incarnation(detector));
+        self.monitor.restart(cx, detector.members().own_incarnation());
         self.plan_check(
             cx,
             CheckGoal::InitialCheck {

@@ -96,13 +96,7 @@ impl MemberListSummary {
 pub fn is_from_other_cluster(cx: &Context<'_>, members: &Members, list: &PushPull<'_>) -> bool {
     let sought = cx.delegate.sought();
     let sought: BTreeSet<&str> = sought.iter().map(|facts| &*facts.name).collect();
-    let is_member = |name: &str| {
-        cx.is_me(name)
-            || sought.contains(name)
-            || members
-                .by_name(name)
-                .is_some_and(|record| !record.state.is_gone())
-    };
+    let is_member = |name| cx.is_me(name) || sought.contains(name) || members.live_named(name).is_some();
     !list.nodes.is_empty() && !list.nodes.iter().any(|node| is_member(node.name))
 }
 

@@ -123,10 +123,6 @@ impl AddressSelector {
             let peer = self.monitor.recent_peer(cx);
             sync(cx, detector.members(), SyncReason::Reachable, peer.into());
         }
-        self.monitor.restart(cx, own_incarnation(detector));
+        self.monitor.restart(cx, detector.members().own_incarnation());
     }
-}
-
-pub(super) fn own_incarnation(detector: &Detector) -> u32 {
-    detector.members().own().map_or(0, |me| me.incarnation)
 }
