@@ -88,7 +88,14 @@ impl Kind {
 
     /// Runs a command to completion, under a wrapper such as `nsenter` and with extra environment variables.
     pub fn run_with(self, args: &[&str], launcher: &[String], env: &[(&str, &str)]) -> CommandOutput {
-        let output = Command::new("timeout")
+        let mut command = Command::new("timeout");
+        // The agent would take the tests' own variables, such as FYRD_TEST_TIMEOUT, for its configuration.
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"FYRD_") {
+                command.env_remove(name);
+            }
+        }
+        let output = command
             .arg(COMMAND_TIMEOUT_SECONDS)
             .args(launcher)
             .arg(self.program())
