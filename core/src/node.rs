@@ -66,7 +66,6 @@ pub use sites::Site;
 pub use {PreformedCluster as Company, StoreStatus as StoreNews};
 
 /// One member of a cluster, without I/O. The [module documentation](self) describes how to drive it.
-#[derive(Debug)]
 pub struct Node {
     /// The tags that the user has set.
     tags: Tags,
@@ -87,6 +86,13 @@ pub struct Node {
     broadcast_waits: Vec<BroadcastWait>,
     last_token: u64,
     leave: Option<Leave>,
+}
+
+/// Shows no fields, because a queued message may contain a key.
+impl std::fmt::Debug for Node {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Node").finish_non_exhaustive()
+    }
 }
 
 impl Node {

@@ -245,6 +245,11 @@ mod tests {
         );
     }
 
+    #[test]
+    fn debug_output_shows_only_the_length_of_a_text() {
+        assert_eq!(format!("{:?}", Text::decode(b"secret")), "Text(6 bytes)");
+    }
+
     /// A buffer that grows doubles, and leaves a copy of the secret in memory.
     #[test]
     fn the_buffer_fits_the_text_that_expands_most() {

@@ -60,7 +60,6 @@ pub use types::KeyProbeReport;
 pub use types::{Counters, Link, LinkEvent, Output, Rejection, TunnelId};
 
 /// A member of a cluster, without I/O. The [module](self) describes how to drive it.
-#[derive(Debug)]
 pub struct Endpoint {
     node: Node,
     envelope: Envelope,
@@ -88,8 +87,14 @@ pub struct Endpoint {
     now: Time,
 }
 
+/// Shows no fields, because a queued message may contain a key.
+impl std::fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Endpoint").finish_non_exhaustive()
+    }
+}
+
 /// An entry in the endpoint's output queue.
-#[derive(Debug)]
 enum Queued {
     Ready(Output),
     /// An output of the node, or one in the same form. Its messages have yet to be encrypted with the

@@ -149,7 +149,6 @@ enum Timer {
 }
 
 /// The Serf state machine. [`Node`](crate::node::Node) calls it together with the SWIM layer.
-#[derive(Debug)]
 #[doc(hidden)]
 pub struct Serf {
     cx: Context,
@@ -158,6 +157,13 @@ pub struct Serf {
     queries: Queries,
     keys: Keys,
     dialer: Dialer,
+}
+
+/// Shows no fields, because a queued message may contain a key.
+impl std::fmt::Debug for Serf {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Serf").finish_non_exhaustive()
+    }
 }
 
 impl Serf {

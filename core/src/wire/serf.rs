@@ -335,6 +335,24 @@ mod tests {
     }
 
     #[test]
+    fn debug_output_hides_the_keys_of_requests_and_responses() {
+        let request = |key| format!("{:?}", SerfMessage::KeyRequest(KeyRequest { key }));
+        assert_eq!(request(b"one key"), request(b"another"));
+
+        let response = SerfMessage::KeyResponse(KeyResponse {
+            keys: vec!["secret"],
+            primary_key: "secret",
+            message: "a remark",
+            result: true,
+        });
+        let output = format!("{response:?}");
+        assert!(
+            output.contains("a remark") && !output.contains("secret"),
+            "{output}"
+        );
+    }
+
+    #[test]
     fn nil_and_empty_are_written_as_serf_does() {
         assert_eq!(
             encoded(SerfMessage::KeyRequest(KeyRequest::default())),

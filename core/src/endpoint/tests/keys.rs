@@ -21,6 +21,22 @@ fn has_key_request(network: &Network, host: u8) -> bool {
     outputs.any(|(from, output)| *from == host && is_request(output))
 }
 
+/// The queues of the sender and of a receiver hold the encoded query.
+#[test]
+fn debug_output_hides_the_key_of_a_running_key_query() {
+    let mut network = Network::new([1, 2, 3].map(config)).joined();
+    network.command(3, install_key());
+    for _ in 0..10 {
+        for host in [1, 3] {
+            let endpoint = network.host(host);
+            let output = format!("{endpoint:?} {:?}", endpoint.node());
+            assert!(!output.contains(&"7, ".repeat(15)), "host {host}");
+        }
+        network.run(10);
+    }
+    assert!(has_key_request(&network, 1));
+}
+
 /// That is so while the keyring holds a key back, and while the host still accepts plaintext.
 #[test]
 fn a_queued_key_query_is_dropped_if_forwarding_it_could_leak_a_key() {

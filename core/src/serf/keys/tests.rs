@@ -103,6 +103,14 @@ fn a_retried_key_query_gets_the_cached_result() {
 }
 
 #[test]
+fn debug_output_hides_the_key_of_a_key_query() {
+    let mut node = cluster(&["a"]);
+    let key = KeyBytes(vec![7; 16].into());
+    node.serf.key_query(node.now, CommandId(1), KeyOp::Install, &key);
+    assert!(!format!("{:?}", node.serf).contains(&"7, ".repeat(15)));
+}
+
+#[test]
 fn malformed_or_excess_key_queries_are_not_applied() {
     let mut node = cluster(&["a"]).ignoring(&["gossip"]);
     node.receive(SerfMessage::Query(query_from_a(5, INSTALL)));

@@ -52,7 +52,6 @@ const MAX_QUERIES_PER_LTIME: usize = 4096;
 const FILTERS_TOO_EXPENSIVE: &str = "the query's tag filters are too expensive: use fewer filters, or smaller repetition \
     counts";
 
-#[derive(Debug)]
 pub(super) struct Queries {
     pub clock: LamportClock,
     /// Queries before this Lamport time are ignored.

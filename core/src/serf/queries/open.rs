@@ -36,7 +36,6 @@ pub const PAST_DEADLINE: &str = "failed to respond to key query: response is pas
 /// Serf's error message for a second answer to a query.
 const ALREADY_SENT_ERROR: &str = "failed to respond to key query: response already sent";
 
-#[derive(Debug)]
 struct Entry {
     query: OpenQuery,
     progress: HandlerProgress,
@@ -52,16 +51,6 @@ enum HandlerProgress {
     Finished,
     /// The cached answer, or `None` if it is not cached. It is zeroized, because it may contain keys.
     Answered(Option<Zeroizing<Vec<u8>>>),
-}
-
-impl std::fmt::Debug for HandlerProgress {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            HandlerProgress::Running => "Running",
-            HandlerProgress::Finished => "Finished",
-            HandlerProgress::Answered(_) => "Answered([hidden])",
-        })
-    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -83,7 +72,7 @@ impl ResendBackoff {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(in crate::serf) struct OpenQueries {
     entries: BTreeMap<QueryKey, Entry>,
     /// The queries with a cached answer, and the total size of these answers.

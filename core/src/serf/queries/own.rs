@@ -63,7 +63,6 @@ impl QueryOwner {
 }
 
 /// A running query of this node.
-#[derive(Debug)]
 struct OwnQuery {
     acks: BTreeSet<Box<str>>,
     responses: BTreeSet<Box<str>>,
@@ -80,7 +79,7 @@ struct OwnQuery {
     retries: Option<Retries>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct OwnQueries {
     running: BTreeMap<QueryKey, OwnQuery>,
     retry_budget: RetryBudget,

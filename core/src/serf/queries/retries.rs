@@ -114,13 +114,6 @@ pub(super) struct Retries {
     longest_pause: Duration,
 }
 
-impl std::fmt::Debug for Retries {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut retries = f.debug_struct("Retries");
-        retries.field("awaited", &self.awaited).finish_non_exhaustive()
-    }
-}
-
 impl Retries {
     /// Prepares the retries of an encoded query to `members`. Also returns the delay of the first round.
     pub fn new(
