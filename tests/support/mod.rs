@@ -89,7 +89,7 @@ impl Kind {
     /// Runs a command to completion, under a wrapper such as `nsenter` and with extra environment variables.
     pub fn run_with(self, args: &[&str], launcher: &[String], env: &[(&str, &str)]) -> CommandOutput {
         let mut command = Command::new("timeout");
-        // The agent would take the tests' own variables, such as FYRD_TEST_TIMEOUT, for its configuration.
+        // `config validate` would warn about the tests' own variables, such as FYRD_TEST_TIMEOUT.
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"FYRD_") {
                 command.env_remove(name);
