@@ -156,6 +156,9 @@ impl Swim {
     }
 
     pub fn mismatch(&self) -> Option<(SocketAddr, Mismatch)> {
+        if self.has_peers() {
+            return None;
+        }
         self.encryption_mismatch()
     }
 

@@ -146,6 +146,9 @@ impl Node {
     /// The last node that could not be joined because its encryption differs, if this node is alone. Unlike
     /// [`Node::refusal`], this includes joins by a user.
     pub fn mismatch(&self) -> Option<Refusal> {
+        if self.swim.has_peers() {
+            return None;
+        }
         let (addr, mismatch) = self.swim.encryption_mismatch()?;
         let name = addr.to_string().into();
         Some(Refusal { name, mismatch })

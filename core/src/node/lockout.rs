@@ -9,7 +9,8 @@ use crate::time::Time;
 impl Node {
     /// All other hosts that this node knows of, beginning with those that are most likely to be up.
     pub(crate) fn key_probe_targets(&mut self) -> Vec<Contact> {
-        // A host without seeds or stored members knows only its gateway, or the target of a failed `fyrd join`.
+        // If a host has no seeds or members, or all are locked out too, only its gateway or the target of a failed
+        // `fyrd join` can have the key.
         let last_refusal = self.swim.encryption_mismatch().map(|(addr, _)| addr);
         let gateway = self.via().and_then(|(gateway, _)| gateway);
         let preferred = last_refusal.into_iter().chain(gateway).collect();

@@ -280,6 +280,30 @@ fn an_agent_that_knows_no_host_tries_the_target_of_the_advised_join() {
     wait_all_alive(&[&a, &b]);
 }
 
+/// A healthy host, and two that have missed its rotation and know only each other: the seed, and a host that has joined it.
+fn locked_out_with_the_seed() -> [Agent; 3] {
+    let healthy = AgentBuilder::new(Kind::Fyrd, "healthy").key(Some(NEW)).start();
+    let seed = builder("seed").start();
+    let host = builder("host").args(retry_join(&seed)).start();
+    wait_all_alive(&[&seed, &host]);
+    [healthy, seed, host]
+}
+
+#[test]
+fn the_advised_join_brings_back_a_host_whose_seed_is_locked_out_too() {
+    let [healthy, seed, host] = locked_out_with_the_seed();
+    let advice = assert_refused(&host, NEW, "hosts with another key: 1, not answering: 0");
+
+    assert_eq!(host.cli(&["join", &healthy.address()]).code, Some(1));
+    assert!(recover(&host, NEW).success().contains("Joined healthy."));
+    recover(&seed, NEW).success();
+
+    wait_all_alive(&[&healthy, &seed, &host]);
+    for cure in ["'fyrd join ADDRESS'", "-retry-join=ADDRESS"] {
+        assert!(advice.contains(cure), "{advice}");
+    }
+}
+
 #[test]
 fn a_wrong_key_changes_nothing_and_the_error_counts_the_hosts() {
     let [a, mut b, mut c] = cluster(["a", "b", "c"]);

@@ -114,6 +114,45 @@ fn a_stranger_at_a_members_address_confirms_the_key_only_if_it_is_a_seed() {
     assert_eq!(probe(&mut network).found, Some(addr(1)));
 }
 
+/// Hosts 2 and 3 are locked out together, and host 2 has just failed to join host 1, which has this key.
+fn after_failed_join_with_a_peer(key: &str) -> Network {
+    let target = config(1).with_keyring(ring(key));
+    let peer = config(3).with_keyring(ring(OTHER_KEY));
+    let mut network = Network::new([target, locked_out([]), peer]);
+    network.join(2, 3);
+    network.run(1_000);
+    network.join(2, 1);
+    assert_eq!(network.host(2).node().members().len(), 2);
+    network
+}
+
+#[test]
+fn a_host_with_a_peer_tries_the_key_on_the_target_of_a_failed_join() {
+    let mut network = after_failed_join_with_a_peer(KEY);
+    assert_eq!(probe(&mut network).found, Some(addr(1)));
+}
+
+#[test]
+fn a_host_with_a_peer_reports_no_mismatch_after_a_failed_join() {
+    let mut network = after_failed_join_with_a_peer(KEY);
+    assert!(network.host(2).node().mismatch().is_none());
+}
+
+#[test]
+fn the_target_of_a_failed_join_that_lacks_the_key_learns_no_key_and_is_not_joined() {
+    const EXCLUDED_HOSTS_KEY: &str = "BwcHBwcHBwcHBwcHBwcHBw==";
+    let mut network = after_failed_join_with_a_peer(EXCLUDED_HOSTS_KEY);
+
+    let report = probe(&mut network);
+    network.run(60_000);
+
+    assert_eq!((report.found, report.other_key), (None, 2));
+    let keys = network.host(1).keyring().unwrap().keys();
+    assert!(keys.eq(ring(EXCLUDED_HOSTS_KEY).keys()));
+    let member_counts = [1, 2].map(|host| network.host(host).node().members().len());
+    assert_eq!(member_counts, [1, 2]);
+}
+
 #[test]
 fn a_host_does_not_confirm_its_own_key() {
     let mut network = Network::new([config(1), config(2)]);

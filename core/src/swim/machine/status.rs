@@ -50,12 +50,8 @@ impl Swim {
         self.detector.liveness.disputes.has_rival(self.members().me())
     }
 
-    /// The last node that could not be joined because its encryption differs, if this node sees no other
-    /// member.
+    /// The last node that could not be joined because its encryption differs.
     pub(crate) fn encryption_mismatch(&self) -> Option<(SocketAddr, Mismatch)> {
-        if self.has_peers() {
-            return None;
-        }
         self.detector.joins.mismatch
     }
 
