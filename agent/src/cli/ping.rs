@@ -1,5 +1,6 @@
 //! `ping`: tests the network path from the agent to another host.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 
@@ -11,6 +12,7 @@ use super::output::progress::Progress;
 use super::output::table;
 use super::{Failure, Terminal, flags, rpc};
 use crate::go::printable::word;
+use crate::rpc::client::ClientError;
 use crate::rpc::types::{Member, PingRequest, PingResult};
 use fyrd_runtime::address;
 use fyrd_runtime::problem::Problem;
@@ -20,6 +22,10 @@ const DEGRADED: u8 = 2;
 
 /// The exit code if a target does not answer this host at all.
 const UNREACHABLE: u8 = 3;
+
+/// The number of members that must confirm a kind of problem before `-all` believes it of the others. It limits the
+/// time that the second pings take if a fault affects thousands of members.
+const CONFIRMATIONS: usize = 3;
 
 pub(super) fn define() -> Command {
     Command::new("ping")
@@ -44,7 +50,8 @@ pub(super) fn define() -> Command {
         .args([
             flags::boolean(
                 "all",
-                "Test every live member, and print only those with a problem.",
+                "Test every live member, and print only those with a problem. To rule out congestion from the test \
+                 itself, these are tested again, one at a time.",
             ),
             Format::argument(),
         ])
@@ -71,6 +78,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         for request in requests(&members, target.as_deref())? {
             let answer = progress.wait(terminal, "Waiting for answers", client.ping(request));
             results.extend(answer.await.map_err(rpc::failed("Error pinging"))?);
+        }
+        if target.is_none() {
+            let ping = async |text: &str, request| progress.wait(terminal, text, client.ping(request)).await;
+            let retested = retest_alone(&mut results, ping).await;
+            retested.map_err(rpc::failed("Error pinging"))?;
         }
 
         let tested = results.len();
@@ -133,6 +145,47 @@ fn requests(members: &[Member], target: Option<&str>) -> Result<Vec<PingRequest>
         ..PingRequest::default()
     };
     Ok(addresses.iter().map(request).collect())
+}
+
+/// Pings each member with a problem again, and replaces its result. The concurrent pings of `-all` can congest this
+/// host's link, which looks like a fault of the members. `ping` takes the text of the progress line.
+async fn retest_alone(
+    results: &mut [PingResult],
+    mut ping: impl AsyncFnMut(&str, PingRequest) -> Result<Vec<PingResult>, ClientError>,
+) -> Result<(), ClientError> {
+    let mut confirmations: BTreeMap<String, usize> = BTreeMap::new();
+    let with_problems = Vec::from_iter(results.iter_mut().filter(|result| !result.problems.is_empty()));
+    let total = with_problems.len();
+
+    for (index, result) in with_problems.into_iter().enumerate() {
+        let is_believed = |kind| {
+            confirmations
+                .get(kind)
+                .is_some_and(|count| *count >= CONFIRMATIONS)
+        };
+        if result.problems.iter().all(|problem| is_believed(&problem.kind)) {
+            continue;
+        }
+
+        let text = format!("Testing again, one at a time: member {} of {total}", index + 1);
+        let request = PingRequest {
+            node: result.name.clone(),
+            ..PingRequest::default()
+        };
+        let answers = match ping(&text, request).await {
+            // The member has been reaped meanwhile, or the agent is busy. The first result stands.
+            Err(ClientError::Refused(_)) => continue,
+            answers => answers?,
+        };
+
+        if let Some(retested) = answers.into_iter().next() {
+            for problem in &retested.problems {
+                *confirmations.entry(problem.kind.clone()).or_default() += 1;
+            }
+            *result = retested;
+        }
+    }
+    Ok(())
 }
 
 /// A ping names no member, so any agent at the address answers it.
@@ -281,5 +334,63 @@ impl<'a> JsonResult<'a> {
             label: setting_status(result, "label", result.labelled),
             problems: problems.collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rpc::types::PingProblem;
+
+    fn result(name: &str, kinds: &str) -> PingResult {
+        let problem = |kind: &str| PingProblem {
+            kind: kind.to_owned(),
+            ..PingProblem::default()
+        };
+        PingResult {
+            name: name.to_owned(),
+            problems: kinds.split_whitespace().map(problem).collect(),
+            ..PingResult::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn members_are_retested_until_three_have_confirmed_each_of_their_problems() {
+        // The problems among all members, and alone. `None` if the member must not be pinged again.
+        let members = [
+            ("healthy", "", None),
+            ("congested", "loss mtu", Some("")),
+            ("lossy1", "loss", Some("loss")),
+            ("lossy2", "loss mtu", Some("loss")),
+            ("congested-too", "loss", Some("")),
+            ("lossy3", "loss", Some("loss")),
+            ("lossy4", "loss", None),
+            ("small-mtu", "loss mtu", Some("mtu")),
+        ];
+        let mut results = members.map(|(name, first, _)| result(name, first));
+
+        let ping = async |_: &str, request: PingRequest| {
+            let (name, _, alone) = members.iter().find(|(name, ..)| *name == request.node).unwrap();
+            let alone = alone.unwrap_or_else(|| panic!("{name} is pinged again"));
+            Ok(vec![result(name, alone)])
+        };
+        retest_alone(&mut results, ping).await.unwrap();
+
+        let expected = members.map(|(name, first, alone)| result(name, alone.unwrap_or(first)));
+        assert_eq!(results, expected);
+    }
+
+    #[tokio::test]
+    async fn a_refused_retest_keeps_the_first_result_but_a_lost_agent_is_an_error() {
+        let mut results = [result("reaped", "no-answer"), result("congested", "loss")];
+        let ping = async |_: &str, request: PingRequest| match request.node.as_str() {
+            "reaped" => Err(ClientError::Refused("unknown member".to_owned())),
+            name => Ok(vec![result(name, "")]),
+        };
+        retest_alone(&mut results, ping).await.unwrap();
+        assert_eq!(results, [result("reaped", "no-answer"), result("congested", "")]);
+
+        let outcome = retest_alone(&mut results, async |_: &str, _| Err(ClientError::Closed)).await;
+        assert!(matches!(outcome, Err(ClientError::Closed)));
     }
 }

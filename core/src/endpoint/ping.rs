@@ -160,6 +160,7 @@ impl RunningPing {
             return;
         };
         let had_answer = self.round_trip().is_some();
+        let had_full_size_answer = self.report.full_udp.is_some();
         let report = &mut self.report;
         match self.unacked.swap_remove(index) {
             (_, at, ProbeKind::Small) => {
@@ -170,8 +171,17 @@ impl RunningPing {
             (_, _, ProbeKind::Sourceless(announced)) => report.unreached = Some(announced),
             (_, _, ProbeKind::Indirect(name)) => report.through = Some(name),
         }
-        if !had_answer && self.round_trip().is_some() {
+
+        let has_series_begun = self.report.sent > self.round;
+        if has_series_begun {
+            return;
+        }
+        // The series repeats the full-size datagram until its ack arrives, which would flood a slow link. So it first
+        // waits for that ack.
+        if !had_full_size_answer && self.report.full_udp.is_some() {
             self.next_round = now + LOSS_SERIES_INTERVAL;
+        } else if !had_answer && self.round_trip().is_some() {
+            self.next_round = now + ROUND_INTERVAL;
         }
     }
 }

@@ -170,6 +170,44 @@ fn ping_diagnoses_packet_loss_and_a_firewall_reject_rule() {
     assert!(advice(&result).contains("firewall"), "{result}");
 }
 
+/// Limits the upload of host 0, with a queue of 100 ms.
+fn limit_uplink(network: &RoutedNetwork, rate: &str) {
+    let script = format!("tc qdisc add dev eth0 root tbf rate {rate} burst 1600 latency 100ms");
+    run(network, 0, &script);
+}
+
+#[test]
+#[ignore = "root"]
+fn ping_all_on_a_slow_uplink_names_only_the_members_with_a_fault() {
+    let network = network(9);
+    let start = |host: usize| builder(&network, host, Kind::Fyrd, &format!("n{host}")).arg("-profile=wan");
+    let own = start(0).start();
+    let peers = Vec::from_iter((1..9).map(|host| start(host).join(&own).start()));
+    wait_all_alive(&Vec::from_iter(peers.iter().chain([&own])));
+    // The pings to eight members need twice this rate.
+    limit_uplink(&network, "256kbit");
+
+    assert_eq!(
+        own.cli(&["ping", "-all"]).success(),
+        "Members tested: 8, with problems: 0\n"
+    );
+
+    let from_own = format!("ip saddr {}", network.address(0));
+    let lossy = format!("{from_own} meta l4proto udp ip length < 500 numgen inc mod 5 == 4 drop");
+    set_firewall_rule(&network, 2, &lossy);
+    set_firewall_rule(&network, 7, &format!("{from_own} meta l4proto udp drop"));
+
+    let run = own.cli(&["ping", "-all", "-format=json"]);
+    let json: Value = serde_json::from_str(&run.stdout).expect("JSON");
+    let results = json["results"].as_array().expect("results").iter();
+    let found = results.map(|result| (result["name"].as_str(), result["problems"][0]["kind"].as_str()));
+    assert_eq!(
+        Vec::from_iter(found),
+        [(Some("n2"), Some("loss")), (Some("n7"), Some("udp-blocked"))]
+    );
+    assert_eq!((run.code, &json["tested"]), (Some(2), &8.into()));
+}
+
 #[test]
 #[ignore = "root"]
 fn ping_tests_each_address_of_a_host_name() {

@@ -72,19 +72,76 @@ fn a_healthy_member_answers_every_kind_of_ping() {
     }
 }
 
-/// The report comes a second after the last datagram.
+/// The report comes a second after the last datagram. Without an ack for the full-size one, the series also starts a
+/// second late.
 #[test]
 fn a_ping_report_shows_the_loss_of_small_and_full_size_datagrams_separately() {
     let only_small: fn(&mut Datagram) -> bool = |datagram| datagram.bytes.len() < 1400;
     let only_full: fn(&mut Datagram) -> bool =
         |datagram| !is_between(datagram, 1, 2) || datagram.bytes.len() == 1400;
-    for (filter, full_udp, answered) in [(only_small, None, 20), (only_full, ROUND_TRIP, 0)] {
+    for (filter, full_udp, answered, expected_millis) in
+        [(only_small, None, 20, 2400), (only_full, ROUND_TRIP, 0, 1420)]
+    {
         let mut network = three_members();
         network.filter = filter;
         let (report, millis) = ping(&mut network, &member("n2"));
         assert_eq!((report.udp, report.full_udp), (ROUND_TRIP, full_udp));
-        assert_eq!((report.sent, report.answered, millis), (20, answered, 1420));
+        assert_eq!(
+            (report.sent, report.answered, millis),
+            (20, answered, expected_millis)
+        );
     }
+}
+
+fn is_full_size(datagram: &Datagram) -> bool {
+    datagram.bytes.len() == 1400
+}
+
+/// Starts a ping whose full-size datagrams do not arrive by themselves.
+fn ping_without_full_size_datagrams() -> Network {
+    let mut network = three_members();
+    network.filter = |datagram| !is_full_size(datagram);
+    let now = network.now;
+    network.host(1).ping(now, &member("n2")).unwrap();
+    network
+}
+
+fn deliver_first_full_size_datagram(network: &mut Network) {
+    let datagram = network.sent.iter().find(|datagram| is_full_size(datagram));
+    let mut bytes = datagram.unwrap().bytes.clone();
+    let now = network.now;
+    network
+        .host(2)
+        .handle_datagram(now, Link::Gossip, addr(1), &mut bytes);
+}
+
+#[test]
+fn the_loss_series_waits_for_the_ack_of_a_slow_full_size_datagram_and_no_longer() {
+    let mut network = ping_without_full_size_datagrams();
+    network.run(300);
+    deliver_first_full_size_datagram(&mut network);
+    network.run(500);
+
+    let [(1, Output::Pinged { report, .. })] = &network.outputs[..] else {
+        panic!("{:?}", network.outputs);
+    };
+    assert_eq!((report.answered, report.full_udp.is_some()), (20, true));
+    let full_size = network.sent.iter().filter(|datagram| is_full_size(datagram));
+    assert_eq!(full_size.count(), 1);
+}
+
+#[test]
+fn a_full_size_ack_after_the_loss_series_does_not_shorten_the_wait_for_other_acks() {
+    let mut network = ping_without_full_size_datagrams();
+    network.run(1300);
+    network.filter = |datagram| !is_between(datagram, 1, 2);
+    network.run(200);
+    deliver_first_full_size_datagram(&mut network);
+
+    network.run(800);
+    assert!(network.outputs.is_empty(), "{:?}", network.outputs);
+    network.run(200);
+    assert!(matches!(network.outputs[..], [(1, Output::Pinged { .. })]));
 }
 
 /// Lets small dials pass, and fails those that fill a segment.
