@@ -536,8 +536,9 @@ impl Suspects {
                 as failed yet");
             return false;
         }
-        // A refusal is recorded only after the wait for the suspect's ack, so it is that old at once.
-        if cx.now.since(last) >= cx.ack_timeout(&record.facts) + profile.evidence_pause / 2 {
+        // A refusal is recorded only after the wait for the suspect's ack, so it is that old at once. The controls can
+        // take longer still: the ping to a distant one needs two round trips.
+        if cx.now.since(last) >= cx.ack_timeout(&record.facts) + profile.evidence_pause {
             self.start_check(cx, members, id);
             self.ping_controls(cx, members, id);
             return false;

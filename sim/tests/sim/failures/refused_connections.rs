@@ -352,21 +352,66 @@ fn a_restart_within_two_seconds_fails_nobody_on_a_slow_link() {
     });
 }
 
-/// The firewall drops all packets before and after that, so that no sign of life hides a wrong verdict.
+/// Lets a host's firewall reject connections for [`SHORT_REFUSAL`]. It drops all packets before and after that, so that
+/// no sign of life hides a wrong verdict.
+fn reject_briefly(world: &mut World, host: HostId, others: &[HostId], silence: Duration) {
+    world.net.links.partition(&[host], others);
+    world.run_for(silence);
+
+    refuse_all(world, host, others);
+    world.run_for(SHORT_REFUSAL);
+    world.net.links.heal();
+
+    world.net.links.partition(&[host], others);
+    world.run_for(secs(8));
+    world.net.links.heal();
+}
+
 #[test]
 fn a_firewall_that_rejects_for_under_two_seconds_fails_nobody_on_a_slow_link() {
-    assert_nobody_fails(|world, far, near, silence| {
-        world.net.links.partition(&[far], near);
-        world.run_for(silence);
+    assert_nobody_fails(reject_briefly);
+}
 
-        refuse_all(world, far, near);
-        world.run_for(SHORT_REFUSAL);
-        world.net.links.heal();
+/// A `wan` cluster with one more member, which behaves as Serf and is behind a satellite link with round trips of 700 ms.
+/// Returns all hosts, that member first.
+fn with_satellite_member(seed: u64, count: usize) -> (World, Vec<HostId>) {
+    let mut world = world(seed, "wan", true);
+    world
+        .net
+        .links
+        .change_all(|link| *link = Link::steady(millis(10)));
+    let mut hosts = world.cluster(count);
+    let satellite = world.add_with("satellite", |config| as_serf(&mut config.profile));
+    for &host in &hosts {
+        world.net.links.set(host, satellite, Link::steady(millis(350)));
+    }
+    world.join_without_replay(satellite, hosts[0]);
+    hosts.insert(0, satellite);
+    world.run_for(secs(120));
+    (world, hosts)
+}
 
-        world.net.links.partition(&[far], near);
-        world.run_for(secs(8));
-        world.net.links.heal();
-    });
+#[test]
+fn a_satellite_member_does_not_delay_the_detection_of_another_killed_agent() {
+    for count in [4, 20] {
+        for seed in 1..=4 {
+            let (mut world, hosts) = with_satellite_member(seed, count);
+            let (_, last) = detection_times(&mut world, &hosts, FailureMode::Killed);
+            // A suspicion lasts at least 30 s.
+            assert!(last < secs(15), "{count} hosts, seed {seed}: {last:?}");
+        }
+    }
+}
+
+#[test]
+fn a_firewall_that_rejects_for_under_two_seconds_fails_nobody_beside_a_satellite_member() {
+    let (mut world, hosts) = with_satellite_member(1, 4);
+    let (&victim, others) = hosts.split_last().expect("a host");
+    for silence in (0..10_000).step_by(250).map(millis) {
+        reject_briefly(&mut world, victim, others, silence);
+        world.run_for(secs(60));
+    }
+    assert_eq!(false_positives(&world, &hosts), 0);
 }
 
 #[test]

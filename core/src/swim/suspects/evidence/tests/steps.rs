@@ -198,9 +198,9 @@ fn a_suspect_fails_only_if_two_refused_connections_are_far_enough_apart() {
 }
 
 #[test]
-fn a_refused_connection_counts_until_half_a_pause_after_the_wait_for_the_ack() {
+fn a_refused_connection_counts_until_one_pause_after_the_wait_for_the_ack() {
     let ack_timeout = Duration::from_secs(3);
-    let limit = ack_timeout + PAUSE / 2;
+    let limit = ack_timeout + PAUSE;
     for (age, fails_early) in [(limit - Duration::from_millis(1), true), (limit, false)] {
         let mut fixture = Fixture::after_one_refusal();
         fixture.env.shared.config.profile.late_ack_max = ack_timeout;
