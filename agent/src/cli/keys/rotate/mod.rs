@@ -70,7 +70,9 @@ pub(super) async fn rotate(
 async fn choose_remedy(client: &mut Client, options: &Options) -> Remedy {
     if agent_state::is_locked_out(client).await {
         Remedy::Recover
-    } else if options.offline.is_none() && agent_state::has_host_keys(client).await {
+    } else if options.offline.is_some() {
+        Remedy::WaitUntilFailed
+    } else if agent_state::has_host_keys(client).await {
         Remedy::RemoveOrRotateOffline
     } else {
         Remedy::Remove

@@ -40,6 +40,8 @@ pub(super) enum RotationError {
 pub(super) enum Remedy {
     Remove,
     RemoveOrRotateOffline,
+    /// With `-offline`, a failed member gets a grant, whereas a removed one is locked out.
+    WaitUntilFailed,
     /// This host may be locked out itself. Its missing members are then healthy, and a rotation without them would
     /// give the key to any excluded host that it still reaches.
     Recover,
@@ -91,6 +93,8 @@ impl RotationError {
                         "Other members refuse this host's key. {OTHER_KEY_ADVICE}.\n\
                          If this host has the current key, bring the members above back"
                     )
+                } else if remedy == Remedy::WaitUntilFailed {
+                    "Bring these members back, or wait until they are listed as failed".to_owned()
                 } else {
                     format!(
                         "Bring these members back, or remove them ('{program} force-leave NAME', or \

@@ -405,6 +405,29 @@ fn offline_flag_is_not_suggested_unless_a_member_has_failed() {
     assert!(outcome.stderr.ends_with("to resume."), "{outcome:?}");
 }
 
+/// A member that is removed gets no token, so it would be locked out.
+#[test]
+fn stopped_offline_rotation_advises_waiting_for_the_failure_instead_of_a_removal() {
+    let mut agent = rotation_leader(&[K1]);
+    agent.set_stat(stats::HOST_KEY, "key-of-a");
+    agent.rotation_responses[0] = RotateResponse {
+        doubts: [("b".to_owned(), "no answer".to_owned())].into(),
+        silent: ["b".to_owned()].into(),
+        ..stopped(StopCause::Timeout)
+    };
+
+    let advice = agent.run("rotate -offline=1h").stderr;
+
+    for part in [
+        "'fyrd ping NAME'",
+        "listed as failed",
+        "run the same command again",
+    ] {
+        assert!(advice.contains(part), "{advice}");
+    }
+    assert!(!advice.contains("force-leave"), "{advice}");
+}
+
 #[test]
 fn stopped_rotation_or_rollback_advises_a_ping_first_only_for_a_silent_member() {
     for command in ["rotate".to_owned(), format!("remove {}", fingerprint(K3))] {
