@@ -12,8 +12,6 @@ use super::flags::{self, Flags};
 use super::output::key_file::{self, Creation};
 use super::{Failure, Terminal};
 
-const CHACHA: &str = "chacha20poly1305";
-
 pub(super) fn define() -> Command {
     Command::new("keygen")
         .about("Generate an encryption key")
@@ -28,8 +26,9 @@ pub(super) fn define() -> Command {
         .override_usage("keygen [options]")
         .arg(flags::string(
             "cipher",
-            CHACHA,
-            "Generate a ChaCha20-Poly1305 key instead. Serf agents do not support this cipher.",
+            "aes256gcm",
+            "Cipher of the key: aes256gcm, which is the default, or chacha20poly1305. Serf agents do not support \
+             chacha20poly1305.",
         ))
         .arg(flags::string(
             "out",
@@ -41,14 +40,7 @@ pub(super) fn define() -> Command {
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let flags = parse_known_flags(terminal, words)?;
-    let cipher = match flags.string("cipher") {
-        None => Cipher::Aes256Gcm,
-        Some(CHACHA) => Cipher::ChaCha20Poly1305,
-        Some(name) => {
-            let problem = format!("Error: Unknown cipher '{name}'; leave it out, or use {CHACHA}");
-            return Err(Failure::error(problem));
-        }
-    };
+    let cipher = cipher_from_flags(&flags)?.unwrap_or(Cipher::Aes256Gcm);
     let key = Key::generate(cipher, |bytes| SysRng.try_fill_bytes(bytes))
         .map_err(|error| Failure::error(format!("Error reading random data: {error}")))?;
 
@@ -62,6 +54,18 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     }
     key_file::warn_if_world_readable(terminal, path);
     Ok(())
+}
+
+/// Reads the flag `-cipher`.
+pub(super) fn cipher_from_flags(flags: &Flags) -> Result<Option<Cipher>, Failure> {
+    match flags.string("cipher") {
+        None => Ok(None),
+        Some("aes256gcm") => Ok(Some(Cipher::Aes256Gcm)),
+        Some("chacha20poly1305") => Ok(Some(Cipher::ChaCha20Poly1305)),
+        Some(other) => Err(Failure::error(format!(
+            "Error: Unknown cipher '{other}'; must be aes256gcm or chacha20poly1305"
+        ))),
+    }
 }
 
 /// Serf's `keygen` ignores all arguments, so this reads Fyrd's own flags wherever they are, and only warns of the rest.
@@ -90,7 +94,7 @@ fn parse_known_flags(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<
 
     if !ignored.is_empty() {
         terminal.help(&format!(
-            "Warning: ignoring {}; keygen takes only -out=FILE and -cipher={CHACHA}\n",
+            "Warning: ignoring {}; keygen takes only -out=FILE and -cipher=NAME\n",
             ignored.join(", ")
         ));
     }
@@ -100,6 +104,8 @@ fn parse_known_flags(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const CHACHA: &str = "chacha20poly1305";
 
     fn keygen(words: &[&str]) -> (Result<(), Failure>, String) {
         let (mut out, mut err) = (Vec::new(), Vec::new());
@@ -116,6 +122,13 @@ mod tests {
         for key in [first, second] {
             assert_eq!(Key::parse(key.trim_end()).unwrap().cipher(), Cipher::Aes256Gcm);
         }
+    }
+
+    #[test]
+    fn the_default_cipher_can_be_named() {
+        let (result, key) = keygen(&["-cipher=aes256gcm"]);
+        assert_eq!(result, Ok(()));
+        assert_eq!(Key::parse(key.trim_end()).unwrap().cipher(), Cipher::Aes256Gcm);
     }
 
     #[test]
@@ -167,7 +180,7 @@ mod tests {
             );
         }
 
-        let problem = "Error: Unknown cipher 'rot13'; leave it out, or use chacha20poly1305";
+        let problem = "Error: Unknown cipher 'rot13'; must be aes256gcm or chacha20poly1305";
         assert_eq!(
             keygen(&["-cipher=rot13"]),
             (Err(Failure::Error(problem.into())), String::new())

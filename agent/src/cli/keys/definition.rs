@@ -33,6 +33,7 @@ pub fn define() -> Command {
             "# Rotate the key in one command\n\
              fyrd keys rotate\n\
              # Rotate it step by step\n\
+             # To keep ChaCha20, add -cipher=chacha20poly1305 to keygen\n\
              key=$(fyrd keygen)\n\
              fyrd keys install \"$key\"\n\
              fyrd keys use \"$key\"\n\

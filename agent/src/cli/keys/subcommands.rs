@@ -202,9 +202,9 @@ fn trust() -> Command {
     Command::new("trust")
         .about("Accept a reinstalled or excluded host's host key")
         .long_about(format!(
-            "Accept the new host key of a reinstalled host, or readmit a host that was excluded. Read the \
-             fingerprint from the line marked \"this host\" in 'fyrd keys hosts' on that host, then run this \
-             command on any other host. {HOST_KEYS}"
+            "Accept the new host key of a reinstalled host, or lift the revocation of an excluded host, which then \
+             needs a token from 'fyrd keys token' to rejoin. Read the fingerprint from the line marked \"this host\" \
+             in 'fyrd keys hosts' on that host, then run this command on any other host. {HOST_KEYS}"
         ))
         .after_help("fyrd keys trust 5d0f1c0e9a3b47d28e6f00c1b2a39485")
         .override_usage("keys trust [options] fingerprint")

@@ -9,6 +9,7 @@ use zeroize::Zeroizing;
 use super::offline;
 use crate::cli::Failure;
 use crate::cli::flags::Flags;
+use crate::cli::keygen::cipher_from_flags;
 use crate::cli::keys::progress;
 use crate::cli::keys::survey::{Survey, display_name};
 use fyrd_core::rotation::REJOIN_WAIT;
@@ -57,18 +58,6 @@ impl Options {
     /// `-offline`: in such a fleet, another host is likely to fail during a long wait, which stops the rotation.
     pub fn rejoin_wait(&self) -> Option<Duration> {
         (self.timeout.is_none() && self.offline.is_none()).then_some(REJOIN_WAIT)
-    }
-}
-
-/// Reads the flag `-cipher`.
-pub fn cipher_from_flags(flags: &Flags) -> Result<Option<Cipher>, Failure> {
-    match flags.string("cipher") {
-        None => Ok(None),
-        Some("aes256gcm") => Ok(Some(Cipher::Aes256Gcm)),
-        Some("chacha20poly1305") => Ok(Some(Cipher::ChaCha20Poly1305)),
-        Some(other) => Err(Failure::error(format!(
-            "Error: Unknown cipher '{other}'; must be aes256gcm or chacha20poly1305"
-        ))),
     }
 }
 

@@ -18,6 +18,7 @@ use zeroize::Zeroizing;
 
 use super::recipients::{RecipientPlan, RecipientSelection};
 use crate::cli::flags::Flags;
+use crate::cli::keygen::cipher_from_flags;
 use crate::cli::keys::hosts::print_tokens;
 use crate::cli::keys::names::join_names;
 use crate::cli::keys::progress::{self, send_and_print_progress};
@@ -49,7 +50,7 @@ impl Options {
         let Some(selection) = RecipientSelection::from_flags(flags)? else {
             return Ok(None);
         };
-        super::choice::cipher_from_flags(flags)?;
+        cipher_from_flags(flags)?;
         Ok(Some(Options {
             selection,
             timeout: progress::timeout_from_flags(flags),
@@ -131,8 +132,8 @@ pub async fn rotate(
     if !joined_meanwhile.is_empty() || plan.excluded.len() > options.selection.without.len() {
         terminal.help(
             "To bring another host back, keep its agent running, and pipe the key that 'fyrd keys export' shows \
-             here to 'fyrd keys recover' on that host. Serf needs a restart with the key instead. If its \
-             host key is revoked, also run 'fyrd keys trust FINGERPRINT' here.\n",
+             here to 'fyrd keys recover' on that host. If it runs Serf, or an excluded host can have reached it, \
+             restart it with the key instead. If its host key is revoked, also run 'fyrd keys trust FINGERPRINT' here.\n",
         );
     }
 
@@ -326,6 +327,10 @@ impl RotationRunner<'_, '_> {
             .rotate_without("seal", offline_hosts.iter().cloned().collect());
         let tokens = answer.await.map_err(rpc::failed(ERROR_PREFIX))?.texts;
         print_tokens(self.terminal, &tokens);
+        self.terminal.help(
+            "Warning: if an excluded host can have reached one of these hosts, restart that one with the new key \
+             instead, because its token would let the excluded host's events into the cluster.\n",
+        );
         Ok(())
     }
 }
@@ -465,6 +470,7 @@ mod tests {
              ==> On each host, pass its recovery token *
              d:
              token-for-d
+             stderr: Warning: if an excluded host can have reached one of these hosts, restart that one *
              request: Finish
              ==> Removing all other keys from the chosen hosts...",
         );
