@@ -94,6 +94,11 @@ fn a_nearest_peer_that_is_slow_or_drops_large_packets_costs_five_seconds() {
 fn after_two_failed_downloads_one_more_runs_alone_at_another_address() {
     for seed in 0..3 {
         let mut rejoin = Rejoin::after_missing(MANY, seed);
+        // A peer's own push/pull would bring the events first in many seeds.
+        for &peer in &rejoin.peers {
+            rejoin.world.net.links.refuse(peer, rejoin.host);
+        }
+
         rejoin.start([NEVER, NEVER, 20]);
         rejoin.expect_all_events_after(56);
         assert_eq!(rejoin.copies(), [0, 1, 2], "seed {seed}");
