@@ -58,8 +58,8 @@ pub enum RecoveryError {
     #[error(
         "no host answered with the key {key}, so nothing was changed ({}). Get the key with 'fyrd keys export' on a \
          host that took part in the rotation, and check that this host can reach a running member over TCP. \
-         If it knows only hosts that are locked out too, run 'fyrd join ADDRESS' with a healthy member, which fails, and \
-         repeat this command. But if this agent has restarted without a snapshot, or a stolen host can have reached it, \
+         If this agent knows only hosts that are locked out too, run 'fyrd join ADDRESS' with a healthy member, which \
+         fails, and repeat this command. But if it has restarted without a snapshot, or a stolen host can have reached it, \
          restart it with the key and -retry-join=ADDRESS instead",
         describe_counts(.report)
     )]
