@@ -59,8 +59,9 @@ pub enum RecoveryError {
         "no host answered with the key {key}, so nothing was changed ({}). Get the key with 'fyrd keys export' on a \
          host that took part in the rotation, and check that this host can reach a running member over TCP. \
          If this agent knows only hosts that are locked out too, run 'fyrd join ADDRESS' with a healthy member, which \
-         fails, and repeat this command. But if it has restarted without a snapshot, or a stolen host can have reached it, \
-         restart it with the key and -retry-join=ADDRESS instead",
+         fails, and repeat this command at once. But if it has restarted without a snapshot, or a stolen host may have \
+         reached it, restart it with the key, and with -retry-join=ADDRESS in place of any -join. If it has a snapshot, \
+         add -replay for that one start",
         describe_counts(.report)
     )]
     Unconfirmed {

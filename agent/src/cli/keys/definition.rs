@@ -32,8 +32,7 @@ pub fn define() -> Command {
         .after_help(
             "# Rotate the key in one command\n\
              fyrd keys rotate\n\
-             # Rotate it step by step\n\
-             # To keep ChaCha20, add -cipher=chacha20poly1305 to keygen\n\
+             # Rotate it step by step; for ChaCha20, give keygen -cipher=chacha20poly1305\n\
              key=$(fyrd keygen)\n\
              fyrd keys install \"$key\"\n\
              fyrd keys use \"$key\"\n\

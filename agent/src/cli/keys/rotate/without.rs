@@ -132,7 +132,7 @@ pub async fn rotate(
     if !joined_meanwhile.is_empty() || plan.excluded.len() > options.selection.without.len() {
         terminal.help(
             "To bring another host back, keep its agent running, and pipe the key that 'fyrd keys export' shows \
-             here to 'fyrd keys recover' on that host. If it runs Serf, or an excluded host can have reached it, \
+             here to 'fyrd keys recover' on that host. If it runs Serf, or an excluded host may have reached it, \
              restart it with the key instead. If its host key is revoked, also run 'fyrd keys trust FINGERPRINT' here.\n",
         );
     }
@@ -328,7 +328,7 @@ impl RotationRunner<'_, '_> {
         let tokens = answer.await.map_err(rpc::failed(ERROR_PREFIX))?.texts;
         print_tokens(self.terminal, &tokens);
         self.terminal.help(
-            "Warning: if an excluded host can have reached one of these hosts, restart that one with the new key \
+            "Warning: if an excluded host may have reached one of these hosts, restart that one with the new key \
              instead, because its token would let the excluded host's events into the cluster.\n",
         );
         Ok(())
@@ -470,7 +470,7 @@ mod tests {
              ==> On each host, pass its recovery token *
              d:
              token-for-d
-             stderr: Warning: if an excluded host can have reached one of these hosts, restart that one *
+             stderr: Warning: if an excluded host may have reached one of these hosts, restart that one *
              request: Finish
              ==> Removing all other keys from the chosen hosts...",
         );
