@@ -162,11 +162,16 @@ fn start_serf_from_export(
     (agent, directory)
 }
 
+/// Serf delivers a batch of coalesced events in random order, so these are not coalesced.
+fn send_in_order(sender: &Agent, event: &str) {
+    sender.cli(&["event", "-coalesce=false", event]).success();
+}
+
 /// An agent with two events in its buffer.
 fn with_events() -> Agent {
     let b = serf("b").start();
     for event in ["e1", "e2"] {
-        b.cli(&["event", event]).success();
+        send_in_order(&b, event);
     }
     b
 }
@@ -174,7 +179,7 @@ fn with_events() -> Agent {
 /// Sends a marker event, and asserts that the agent handles exactly `missed` and the marker.
 #[track_caller]
 fn assert_handles_exactly(agent: &Agent, b: &Agent, missed: &[&str]) {
-    b.cli(&["event", "last"]).success();
+    send_in_order(b, "last");
     let last = format!("last {}", clocks(b)[1] - 1);
     eventually("the last event is handled", TIMEOUT, || {
         let found = lines(&agent.file("events"));
