@@ -299,7 +299,7 @@ fn the_advised_join_brings_back_a_host_whose_seed_is_locked_out_too() {
     recover(&seed, NEW).success();
 
     wait_all_alive(&[&healthy, &seed, &host]);
-    for cure in ["'fyrd join ADDRESS'", "-retry-join=ADDRESS"] {
+    for cure in ["'fyrd join ADDRESS'", "-retry-join=ADDRESS", "-replay"] {
         assert!(advice.contains(cure), "{advice}");
     }
 }
