@@ -3,7 +3,7 @@
 //! The new file is written beside the old one, synced, closed, and renamed over the old file; then the
 //! directory is synced, or on Windows the renamed file. A file that is itself a mount point, such as a single
 //! file that is mounted into a container, cannot be renamed over. Such a file is written in place, while a
-//! copy of the new content exists beside it.
+//! copy of the new content exists beside it. A character device, such as `/dev/null`, is written into and never replaced.
 //!
 //! The new file belongs to the owner and group of the old one. If there was no old file, it belongs to those of the
 //! directory. So a service keeps access to its files after root ran a command manually.
@@ -11,6 +11,7 @@
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod acl;
+mod device;
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
@@ -20,6 +21,9 @@ use std::time::Duration;
 
 use tempfile::{NamedTempFile, PathPersistError, TempPath};
 use zeroize::Zeroizing;
+
+#[doc(hidden)]
+pub use device::is_device;
 
 /// The number of tries while another program holds the file open, and the pause between tries: 2 s in all.
 /// Virus scanners and backups hold files open for a moment.
@@ -135,7 +139,7 @@ impl Staged {
             .map_err(ReplaceError::new("write", &target))
     }
 
-    /// Like [`Staged::commit`], but never writes in place.
+    /// Like [`Staged::commit`], but never overwrites a regular file in place.
     #[doc(hidden)]
     pub fn rename(self) -> Result<(), ReplaceError> {
         rename(self.file, &self.target, self.acl_error).map_err(|(error, _)| error)
@@ -157,12 +161,18 @@ impl Staged {
     }
 }
 
-/// Renames a new file over the old one. An error comes with the new file, if that still exists.
+/// Renames a new file over the old one, or writes it into a device. An error comes with the new file, if that still
+/// exists.
 fn rename(
     file: TempPath,
     target: &Path,
     acl_error: Option<String>,
 ) -> Result<(), (ReplaceError, Option<TempPath>)> {
+    if is_device(target) {
+        return device::write(&file, target)
+            .map_err(|error| (ReplaceError::new("write", target)(error), None));
+    }
+
     rename_with(file, target, |file| file.persist(target))?;
     if let Some(error) = acl_error {
         tracing::warn!(
@@ -211,13 +221,18 @@ fn flush_renamed(path: &Path) -> io::Result<()> {
 }
 
 /// Writes the new file next to the old one. If `path` is a symbolic link, the old file is its target, even if that does
-/// not exist yet. Blocks the thread.
+/// not exist yet. For a device, the new file is in the system's temporary directory. Blocks the thread.
 pub fn stage(
     path: &Path,
     access: Access,
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> Result<Staged, ReplaceError> {
     let target = destination(path).map_err(ReplaceError::new("open", path))?;
+    if is_device(&target) {
+        device::check(&target, access).map_err(ReplaceError::new("write", &target))?;
+        return stage_in(&std::env::temp_dir(), target, None, Access::Owner, write);
+    }
+
     let dir = parent(&target).to_owned();
     let old = fs::metadata(&target).ok();
     stage_in(&dir, target, old, access, write)
@@ -243,7 +258,7 @@ pub fn stage_anywhere(
     write: impl Fn(&mut File) -> io::Result<()>,
 ) -> Result<Staged, ReplaceError> {
     let error = match stage(path, access, &write) {
-        Err(error) if error.allows_in_place() => error,
+        Err(error) if error.allows_in_place() && !is_device(path) => error,
         result => return result,
     };
 
@@ -458,15 +473,7 @@ pub fn leftovers(path: &Path) -> Vec<PathBuf> {
     let target = destination(path).unwrap_or_else(|_| path.to_owned());
     let entries = fs::read_dir(parent(&target)).into_iter().flatten().flatten();
     let files = entries.filter(|entry| {
-        let name = entry.file_name();
-        let is_ours = is_leftover(&name, &target) && {
-            let random = &name.as_encoded_bytes()[prefix(&target).len()..];
-            // A file whose name ends with a word or a date belongs to the user, such as `.hosts-backup`.
-            let is_word = random.iter().all(u8::is_ascii_lowercase);
-            let is_date = random.iter().all(u8::is_ascii_digit);
-            random.len() == RANDOM && random.iter().all(u8::is_ascii_alphanumeric) && !is_word && !is_date
-        };
-        is_ours && entry.file_type().is_ok_and(|kind| kind.is_file())
+        is_temporary(&entry.file_name(), &target) && entry.file_type().is_ok_and(|kind| kind.is_file())
     });
     files.map(|entry| entry.path()).collect()
 }
@@ -476,6 +483,19 @@ pub fn sweep(path: &Path) {
     for leftover in leftovers(path) {
         let _ = fs::remove_file(leftover);
     }
+}
+
+/// Like [`is_leftover`], but also checks the random end of the name.
+#[doc(hidden)]
+pub fn is_temporary(name: &OsStr, path: &Path) -> bool {
+    if !is_leftover(name, path) {
+        return false;
+    }
+    let random = &name.as_encoded_bytes()[prefix(path).len()..];
+    // A file whose name ends with a word or a date belongs to the user, such as `.hosts-backup`.
+    let is_word = random.iter().all(u8::is_ascii_lowercase);
+    let is_date = random.iter().all(u8::is_ascii_digit);
+    random.len() == RANDOM && random.iter().all(u8::is_ascii_alphanumeric) && !is_word && !is_date
 }
 
 /// Whether `name` has the form of a temporary file for `path`.

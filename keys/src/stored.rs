@@ -194,6 +194,12 @@ impl StoredKeyring {
         self.directory.join(".keyring-*").display().to_string()
     }
 
+    /// The names of all files that a stored keyring can have.
+    #[doc(hidden)]
+    pub fn file_names() -> impl Iterator<Item = String> {
+        [KEYRING_FILE, SLOTS_FILE].into_iter().flat_map(copy_names)
+    }
+
     /// True if there is at least one copy.
     pub fn exists(&self) -> bool {
         self.copies(KEYRING_FILE).iter().any(|copy| copy.exists())
@@ -331,8 +337,12 @@ impl StoredKeyring {
     }
 
     fn copies(&self, name: &str) -> [PathBuf; 2] {
-        [1, 2].map(|number| self.directory.join(format!("{name}-{number}")))
+        copy_names(name).map(|copy| self.directory.join(copy))
     }
+}
+
+fn copy_names(name: &str) -> [String; 2] {
+    [1, 2].map(|number| format!("{name}-{number}"))
 }
 
 fn slot_key(key: &Key) -> Keyring {

@@ -27,6 +27,8 @@ pub mod rough;
 pub mod theft;
 pub mod tier;
 #[cfg(unix)]
+pub mod tree;
+#[cfg(unix)]
 pub mod wine;
 
 use std::collections::BTreeMap;

@@ -15,9 +15,16 @@ use crate::{go, sandbox};
 use fyrd_runtime::problem::Problem;
 
 /// Writes `text` to a new file beside `path`. If `path` already has this content, the function only sets the mode and
-/// returns `None`.
+/// returns `None`. A device always gets the text, and keeps its mode.
 pub(super) fn stage(path: &Path, text: &str, mode: Option<u32>) -> Result<Option<Staged>, Problem> {
     let target = target(path)?;
+    let write = |file: &mut File| file.write_all(text.as_bytes());
+    if replace::is_device(&target) {
+        return replace::stage(&target, Access::Kept, write)
+            .map(Some)
+            .map_err(replace_error);
+    }
+
     let exists = match fs::read(&target) {
         Ok(old) if old == text.as_bytes() => {
             // A file of another user keeps its mode, as it does when a program writes it in place.
@@ -29,8 +36,7 @@ pub(super) fn stage(path: &Path, text: &str, mode: Option<u32>) -> Result<Option
         Err(error) => return Err(io_error("read", &target, &error)),
     };
 
-    let staged = replace::stage_anywhere(&target, Access::Kept, |file| file.write_all(text.as_bytes()));
-    let staged = staged.map_err(replace_error)?;
+    let staged = replace::stage_anywhere(&target, Access::Kept, write).map_err(replace_error)?;
     // Servers run as other users, and they must be able to read a new file.
     let mode = mode.or((!exists).then_some(0o644));
     apply_mode(staged.path(), mode).map_err(|error| io_error("write", staged.path(), &error))?;
@@ -104,6 +110,10 @@ pub(super) fn sweep(path: &Path) {
 pub(super) type Version = Option<(u64, SystemTime)>;
 
 pub(super) fn version(path: &Path) -> Version {
+    // The time of a terminal changes with all output.
+    if replace::is_device(path) {
+        return Some((0, SystemTime::UNIX_EPOCH));
+    }
     let file = fs::metadata(path).ok()?;
     Some((file.len(), file.modified().ok()?))
 }
@@ -111,7 +121,8 @@ pub(super) fn version(path: &Path) -> Version {
 /// Creates the marker file, which says that the command has to run. If that fails, there is no marker (see [`is_due`]).
 pub(super) fn mark_due(path: &Path) {
     if let Some(marker) = due_marker(path) {
-        let _ = File::create(marker);
+        // An existing entry is a marker already, and may be a link to another program's file.
+        let _ = File::create_new(marker);
     }
 }
 
@@ -128,15 +139,19 @@ pub(super) fn is_due(path: &Path) -> bool {
     let Some(marker) = due_marker(path) else {
         return false;
     };
-    if marker.exists() {
+    if marker.symlink_metadata().is_ok() {
         return true;
     }
-    let can_mark = File::create(&marker).is_ok();
+    let can_mark = File::create_new(&marker).is_ok();
     let _ = fs::remove_file(&marker);
     !can_mark && path.exists()
 }
 
+/// A device has no marker, because each start writes it and runs the command.
 fn due_marker(path: &Path) -> Option<PathBuf> {
+    if replace::is_device(path) {
+        return None;
+    }
     let target = replace::destination(path).ok()?;
     let mut name = std::ffi::OsString::from(".");
     name.push(target.file_name()?);
@@ -228,6 +243,31 @@ mod tests {
             assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
         }
+    }
+
+    #[test]
+    fn a_symlink_in_place_of_the_marker_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.conf");
+        let other = dir.path().join("other");
+        symlink(&other, due_marker(&path).unwrap()).unwrap();
+
+        assert!(is_due(&path));
+        mark_due(&path);
+        assert!(!other.exists());
+
+        fs::write(&other, "precious").unwrap();
+        mark_due(&path);
+        clear_due(&path);
+        assert_eq!(fs::read_to_string(&other).unwrap(), "precious");
+        assert!(!is_due(&path));
+    }
+
+    #[test]
+    fn a_device_has_no_marker_and_never_counts_as_replaced() {
+        let device = Path::new("/dev/null");
+        assert_eq!(due_marker(device), None);
+        assert_eq!(version(device), Some((0, SystemTime::UNIX_EPOCH)));
     }
 
     #[test]

@@ -307,3 +307,15 @@ fn the_parent_of_a_bare_file_name_is_the_working_directory() {
     assert_eq!(parent(Path::new("keyring")), Path::new("."));
     assert_eq!(parent(Path::new("etc/keyring")), Path::new("etc"));
 }
+
+/// Nothing is committed, so that a fault cannot damage the device.
+#[test]
+#[cfg(unix)]
+fn a_file_for_a_device_is_staged_elsewhere_and_never_holds_a_secret() {
+    let device = Path::new("/dev/null");
+    let staged = stage(device, Access::Usual, |_| Ok(())).unwrap();
+    assert!(staged.path().starts_with(std::env::temp_dir()));
+
+    assert!(stage(device, Access::Owner, |_| Ok(())).is_err());
+    assert!(stage_anywhere(device, Access::Owner, |_| Ok(())).is_err());
+}

@@ -1,5 +1,6 @@
 //! The agent as a process: its start and exit, its log, and its use of the host.
 
+mod devices;
 mod file_owner;
 mod leave;
 mod lifecycle;
