@@ -53,7 +53,7 @@ use fyrd_runtime::driver::Handle;
 use fyrd_runtime::log_throttle::LogThrottle;
 use fyrd_runtime::panics::{isolate_task, supervise};
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::snapshot::HandlerId;
+use fyrd_runtime::snapshot::{HandlerId, Run, RunId};
 use leave::LeaveProgress;
 use owners::UnqueuedJobs;
 use queue::{Job, Lane};
@@ -110,6 +110,9 @@ pub struct Handlers {
     active: RefCell<Vec<Rc<Handler>>>,
     /// Files in the directory of handlers that cannot run.
     ignored_files: RefCell<Vec<IgnoredFile>>,
+    /// Stored runs from before the restart that no handler takes. They stay in the snapshot until the agent is ready,
+    /// so that a failed start does not lose them.
+    unclaimed_runs: RefCell<Vec<(RunId, Arc<Run>)>>,
 }
 
 /// The state that all handlers and their tasks share.
@@ -239,6 +242,7 @@ impl Handlers {
             }),
             active: RefCell::default(),
             ignored_files: RefCell::default(),
+            unclaimed_runs: RefCell::default(),
         }
     }
 
@@ -378,8 +382,11 @@ impl Handlers {
     /// Reports the agent's state to the schedule. Returns true once the agent is ready to start the runs that
     /// it has resumed from the snapshot. After a successful start, call this repeatedly until then.
     pub fn update_readiness(&self, agent: Readiness) -> bool {
-        self.shared
-            .update_schedule(|schedule| schedule.update_readiness(agent))
+        let is_ready = self
+            .shared
+            .update_schedule(|schedule| schedule.update_readiness(agent));
+        self.drop_unclaimed_runs_if_ready();
+        is_ready
     }
 
     /// Waits until the scripts for all queued events have started.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use fyrd_agent::rpc::client::Client;
 use fyrd_agent::rpc::types::EventRequest;
 
+use crate::support::port::Port;
 use crate::support::{
     Agent, AgentBuilder, KEY_16, KEY_32, Kind, run_in_parallel, signal, until, wait_all_alive,
 };
@@ -320,6 +321,23 @@ fn runs_of_a_removed_handler_are_dropped_and_a_new_handler_gets_none() {
         "Dropping queued runs of handler 'user:deploy=deploy', which is no longer configured: 2",
     );
     assert_eq!(flush_and_read_run_log(&agent), "begun slow\ndone slow\n");
+}
+
+#[test]
+fn queued_runs_survive_a_start_without_handlers_whose_join_fails() {
+    let mut agent = with_backlog(HANDLER_CONFIG);
+    agent.kill();
+    agent.write("go", "");
+
+    let nobody = Port::reserve();
+    let seed = format!("127.0.0.1:{}", nobody.number());
+    agent.write("agent.json", &format!(r#"{{"start_join": ["{seed}"]}}"#));
+    agent.try_restart().expect_err("the join fails");
+
+    agent.write("agent.json", HANDLER_CONFIG);
+    agent.restart();
+    let runs = flush_and_read_run_log(&agent);
+    assert!(runs.ends_with("begun v2\ndone v2\nbegun v3\ndone v3\n"), "{runs}");
 }
 
 #[test]

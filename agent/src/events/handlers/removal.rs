@@ -19,6 +19,8 @@ pub(super) enum Removal<'a> {
     NotOwned,
     /// Another run takes its place: one for a newer event, or one of the reloaded handler.
     Superseded,
+    /// It is an event from before the restart that matches no handler.
+    Unmatched,
     /// It is lost, because this handler's queue is full.
     QueueFull(&'a Rc<Handler>),
     /// It is lost, because the agent has restarted without this handler.
@@ -35,7 +37,7 @@ impl Shared {
         }
 
         match reason {
-            Removal::Finished | Removal::NotOwned | Removal::Superseded => {}
+            Removal::Finished | Removal::NotOwned | Removal::Superseded | Removal::Unmatched => {}
             Removal::QueueFull(handler) => handler.record_full_queue(),
             Removal::Unconfigured(handler) => self.skipped_jobs.record_unconfigured(&handler.label),
             Removal::Lost(handler, event, reason) => {

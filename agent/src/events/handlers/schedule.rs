@@ -158,6 +158,11 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         self.is_ready
     }
 
+    /// The last result of [`Schedule::update_readiness`].
+    pub fn is_ready(&self) -> bool {
+        self.is_ready
+    }
+
     /// Begins the shutdown, which postpones stored runs until the restart: a script that starts now may be
     /// interrupted with its host, and would not be repeated. If the snapshot does not work, they still start,
     /// unless they would overtake resumed runs that are waiting for the agent to be ready.

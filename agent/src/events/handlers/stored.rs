@@ -182,13 +182,13 @@ impl Handlers {
         let mut resumed = 0;
         for (id, run) in &waiting {
             let event = Arc::new(run.event());
-            let Some(wanted) = &run.handler else {
+            if run.handler.is_none() && !self.matching_handlers(&event).is_empty() {
                 self.resume_unmatched_event(*id, &event);
                 continue;
-            };
-            let Some(handler) = self.find_handler(wanted, Some(&event)) else {
-                self.shared
-                    .remove_stored_run(Some(*id), Removal::Unconfigured(wanted));
+            }
+            let wanted = run.handler.as_ref();
+            let Some(handler) = wanted.and_then(|wanted| self.find_handler(wanted, Some(&event))) else {
+                self.unclaimed_runs.borrow_mut().push((*id, Arc::clone(run)));
                 continue;
             };
 
@@ -206,10 +206,27 @@ impl Handlers {
             }
         }
 
+        self.drop_unclaimed_runs_if_ready();
         self.shared.skipped_jobs.flush_to_log();
         if resumed > 0 {
             info!(target: "agent", "Resuming handler runs that were queued when the agent stopped: {resumed}; they start once the agent is ready");
         }
+    }
+
+    /// Removes the stored runs for which [`Handlers::resume`] has found no handler, once the agent is ready.
+    pub(super) fn drop_unclaimed_runs_if_ready(&self) {
+        if !self.shared.schedule.borrow().is_ready() || self.unclaimed_runs.borrow().is_empty() {
+            return;
+        }
+
+        for (id, run) in self.unclaimed_runs.take() {
+            let reason = run
+                .handler
+                .as_ref()
+                .map_or(Removal::Unmatched, Removal::Unconfigured);
+            self.shared.remove_stored_run(Some(id), reason);
+        }
+        self.shared.skipped_jobs.flush_to_log();
     }
 
     /// Queues the runs for an event that was stored before the restart, but not yet matched against the
@@ -505,6 +522,22 @@ mod tests {
             );
             host.stop().await;
         }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn runs_without_a_handler_stay_stored_until_the_agent_is_ready() {
+        let missing = handler_spec(json!({"command": "true"}));
+        let host = TestHost::start("a", ClusterState::Single, &[]).await;
+        host.resume(stored_run_of(&missing, Stage::Waiting));
+        host.resume(Run::waiting(&user_event(2)).unwrap());
+        assert_eq!(host.entry_count(), 2);
+
+        host.become_ready();
+        assert_eq!(host.entry_count(), 0);
+
+        host.resume(stored_run_of(&missing, Stage::Waiting));
+        assert_eq!(host.entry_count(), 0, "the agent is ready already");
+        host.stop().await;
     }
 
     /// An interrupted run for a member event never counts.
