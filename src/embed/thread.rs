@@ -32,7 +32,7 @@ use fyrd_runtime::panics::{self, isolate_task, supervise};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{Next, Receiver};
 use fyrd_runtime::seeds::{self, JoinError, SeedJoiner, resolve_name};
-use fyrd_runtime::snapshot::Restored;
+use fyrd_runtime::snapshot::PendingSnapshot;
 
 /// The maximum time that the start waits for the first join. Then the program continues without an answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -150,14 +150,13 @@ impl RunningAgent {
             ..NodeConfig::new(&settings.name, bind, profile, seed)
         };
 
-        let restored = Restored::open(settings.snapshot.as_deref(), &node)?;
-        let expects_peers = !settings.join.is_empty() || restored.has_members_to_rejoin();
+        let snapshot = PendingSnapshot::prepare(settings.snapshot.as_deref(), &node)?;
+        let expects_peers = !settings.join.is_empty() || snapshot.has_members_to_rejoin();
         let mut config = DriverConfig {
             link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise)),
             keyring,
             keyring_file: settings.keyring_file,
             label: settings.label,
-            restored,
             has_seeds: !settings.join.is_empty(),
             ..DriverConfig::new(node)
         };
@@ -180,6 +179,10 @@ impl RunningAgent {
 
         let refused = |problem: Problem| Error::Refused(problem.to_string());
         let sockets = Sockets::open(bind).await?;
+        config.check().map_err(refused)?;
+
+        // The snapshot and the host key come last, so that a failed start does not change them.
+        config.restored = snapshot.open(&config.node)?;
         let instance = Instance::create(sockets, &mut config, seed_port, resolve_name).map_err(refused)?;
 
         let handle = instance.handle.clone();

@@ -16,6 +16,7 @@ use crate::snapshot::{Recorder, Restored};
 use fyrd_core::addr::{RawAddr, is_private};
 use fyrd_core::endpoint::{Addresses, Config, Endpoint, NatMode};
 use fyrd_core::envelope::EncryptionStep;
+use fyrd_core::node::memory::PersistedState;
 use fyrd_core::node::{NodeConfig, SiteSettings};
 
 /// The configuration of a driver.
@@ -164,9 +165,17 @@ impl DriverConfig {
         })
     }
 
-    /// Validates the configuration like [`Driver::new`](super::Driver::new), without opening a socket.
-    pub fn check(mut self) -> Result<(), Problem> {
-        self.create_endpoint(None).map(drop)
+    /// Sets the port of the node's sockets, which it also advertises unless it has another.
+    pub fn set_bound_port(&mut self, port: u16) {
+        self.node.bind_port = port;
+        if self.node.port == 0 {
+            self.node.port = port;
+        }
+    }
+
+    /// Validates the configuration like [`Driver::new`](super::Driver::new), without a socket or the snapshot.
+    pub fn check(&self) -> Result<(), Problem> {
+        self.new_endpoint(PersistedState::default(), None).map(drop)
     }
 
     /// Creates the state that tracks whether the node has reached another member. Call this before
@@ -184,10 +193,17 @@ impl DriverConfig {
     }
 
     /// Creates the endpoint, and moves the keyring and the restored state into it. `bound` is the address of the
-    /// sockets, if they are open.
-    pub(super) fn create_endpoint(&mut self, bound: Option<SocketAddr>) -> Result<Endpoint, Problem> {
+    /// sockets.
+    pub(super) fn create_endpoint(&mut self, bound: SocketAddr) -> Result<Endpoint, Problem> {
+        let memory = std::mem::take(&mut self.restored.memory);
+        let endpoint = self.new_endpoint(memory, Some(bound));
+        self.keyring = None;
+        endpoint
+    }
+
+    fn new_endpoint(&self, memory: PersistedState, bound: Option<SocketAddr>) -> Result<Endpoint, Problem> {
         let node = NodeConfig {
-            memory: std::mem::take(&mut self.restored.memory),
+            memory,
             left: self.restored.left,
             records: self.restored.recorder.is_some(),
             ..self.node.clone()
@@ -209,7 +225,7 @@ impl DriverConfig {
                     .flat_map(Recorder::former_members)
                     .collect(),
             )
-            .with_keyring(self.keyring.take())
+            .with_keyring(self.keyring.clone())
             .with_key_management()
             .with_label(self.label.as_str())
             .with_replay_window(self.replay_window)

@@ -190,10 +190,7 @@ impl Driver {
 
         let link_scope = config.link_scope;
         let bound = sockets.local_addr();
-        config.node.bind_port = bound.port();
-        if config.node.port == 0 {
-            config.node.port = bound.port();
-        }
+        config.set_bound_port(bound.port());
 
         // A guest accepts datagrams only from the gateway address that it sends to.
         let is_gateway = matches!(config.nat_mode, NatMode::Gateway(_));
@@ -202,7 +199,7 @@ impl Driver {
             .flatten();
 
         let search = Arc::new(config.new_peer_search());
-        let endpoint = config.create_endpoint(Some(bound))?;
+        let endpoint = config.create_endpoint(bound)?;
         let (address, addresses) = watch::channel(OwnAddress::of(endpoint.node()));
         let (handle, requests, events) = Handle::new(stats.clone(), keys.store(), addresses, search.clone());
         let reports_addresses = matches!(config.addresses, Addresses::Local(_));

@@ -13,7 +13,7 @@
 //! Older releases write each new store next to the old one, as `gen-000002` and so on, and record the name of
 //! the current store in the file `current`.
 //!
-//! See the [module documentation](super) for the store and the log.
+//! See the [module documentation](super) for the store and the log, and [`names`] for other programs' files.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -21,13 +21,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
-use super::drain::DRAIN_FILE;
 use super::error::{OpenError, os_error_message};
 use super::files::{
-    POLL_INTERVAL, file_names, length_if_same, make_private, private_file_options, rename, timestamp,
+    self, POLL_INTERVAL, file_names, length_if_same, private_file_options, rename, timestamp,
 };
 use super::log;
-use fyrd_keys::replace::{is_leftover, retry_while_held};
+use super::names::{self, Entry, FIRST_STORE, LOCK_FILE, OWNER_FILE, SET_ASIDE_PREFIX};
+use fyrd_keys::replace::{is_temporary, retry_while_held};
 
 /// How long to wait for the lock. After a restart, the old process may still be exiting. If the agent was
 /// killed while it spawned a handler, the child process also holds the lock until it calls exec.
@@ -36,12 +36,6 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of unreadable stores that are kept for later inspection. Older ones are removed, so
 /// that a disk that damages files cannot fill up with them.
 pub const MAX_STORES_SET_ASIDE: usize = 4;
-
-const LOCK_FILE: &str = "lock";
-const OWNER_FILE: &str = "owner";
-const CURRENT_FILE: &str = "current";
-const STORE_PREFIX: &str = "gen-";
-const SET_ASIDE_PREFIX: &str = "unreadable-";
 
 /// A snapshot's locked directory. Dropping it releases the lock.
 #[derive(Debug)]
@@ -73,11 +67,7 @@ impl SnapshotDirectory {
         };
 
         // This only helps the next process to name the owner, so an error does not matter.
-        let owner = private_file_options()
-            .create(true)
-            .truncate(true)
-            .open(path.join(OWNER_FILE));
-        let _ = owner.and_then(|mut owner| write!(owner, "{}\n{node}\n", process::id()));
+        let _ = record_owner(&path.join(OWNER_FILE), node);
 
         let warning = reason.map(|reason| {
             format!(
@@ -108,9 +98,9 @@ impl SnapshotDirectory {
         let _ = fs::remove_file(self.path.join(log::LEGACY_FILE_NAME));
         for name in file_names(&self.path) {
             let path = self.path.join(&name);
-            if name.starts_with(STORE_PREFIX) && path != self.store {
+            if names::is_store(&name) && path != self.store {
                 let _ = fs::remove_dir_all(path);
-            } else if is_leftover(name.as_ref(), log::FILE_NAME.as_ref()) {
+            } else if is_temporary(name.as_ref(), log::FILE_NAME.as_ref()) {
                 let _ = fs::remove_file(path);
             }
         }
@@ -122,13 +112,34 @@ impl SnapshotDirectory {
         let to = self.path.join(format!("{SET_ASIDE_PREFIX}{}", timestamp()));
         rename(&self.store, &to)?;
         let mut aside = file_names(&self.path);
-        aside.retain(|name| name.starts_with(SET_ASIDE_PREFIX));
+        aside.retain(|name| names::is_set_aside(name));
         aside.sort();
         for old in aside.iter().rev().skip(MAX_STORES_SET_ASIDE) {
             let _ = fs::remove_dir_all(self.path.join(old));
         }
         Ok(to)
     }
+}
+
+/// Makes the snapshot's own entries private, and the directory too if no other program uses it.
+fn make_private(path: &Path) {
+    for entry in names::own_entries(path) {
+        files::make_private(&entry);
+    }
+
+    let is_foreign = |name: &String| Entry::of(path, name) == Entry::Foreign;
+    if !files::is_sticky(path) && !file_names(path).iter().any(is_foreign) {
+        files::close_to_others(path);
+    }
+}
+
+fn record_owner(file: &Path, node: &str) -> io::Result<()> {
+    // Truncating a link would empty another program's file.
+    if file.is_symlink() {
+        fs::remove_file(file)?;
+    }
+    let mut file = private_file_options().create(true).truncate(true).open(file)?;
+    write!(file, "{}\n{node}\n", process::id())
 }
 
 /// True if an agent has the snapshot at this path open.
@@ -184,32 +195,27 @@ fn in_use_error(path: &Path) -> OpenError {
 /// The path of the store in a snapshot, even if the store does not exist yet.
 pub(super) fn store_path(path: &Path) -> PathBuf {
     let mut stores = file_names(path);
-    stores.retain(|name| name.starts_with(STORE_PREFIX));
+    stores.retain(|name| names::is_store(name));
     stores.sort();
-    let current = retry_while_held(|| fs::read_to_string(path.join(CURRENT_FILE))).unwrap_or_default();
-    let current = stores.iter().find(|name| **name == current.trim_end());
-    let name = current.or(stores.last()).map_or("gen-000001", String::as_str);
+    let current = names::current_store(path).filter(|current| stores.contains(current));
+    let name = current
+        .as_ref()
+        .or(stores.last())
+        .map_or(FIRST_STORE, String::as_str);
     path.join(name)
 }
 
 /// Fails if the directory seems to belong to another program, before anything is written into it. Hidden
 /// files are allowed, and so is any file next to an existing log or store, because file systems
 /// (`lost+found`, `.nfs...`) and operators leave some.
-fn reject_unrelated_directory(path: &Path) -> Result<(), OpenError> {
+pub(super) fn reject_unrelated_directory(path: &Path) -> Result<(), OpenError> {
     fs::read_dir(path).map_err(OpenError::io("open", path))?;
     let names = file_names(path);
-    let is_ours = |name: &String| {
-        [CURRENT_FILE, log::FILE_NAME, log::LEGACY_FILE_NAME].contains(&name.as_str())
-            || name.starts_with(STORE_PREFIX)
-    };
-    let is_harmless = |name: &String| {
-        [LOCK_FILE, OWNER_FILE, DRAIN_FILE, "lost+found"].contains(&name.as_str())
-            || name.starts_with(SET_ASIDE_PREFIX)
-            || name.starts_with('.')
-    };
+    let is_state = |name: &String| Entry::of(path, name) == Entry::State;
+    let is_unrelated = |name: &&String| Entry::of(path, name) == Entry::Foreign && !name.starts_with('.');
 
-    match names.iter().find(|name| !is_harmless(name)) {
-        Some(found) if !names.iter().any(is_ours) => Err(OpenError::Foreign {
+    match names.iter().find(is_unrelated) {
+        Some(found) if !names.iter().any(is_state) => Err(OpenError::Foreign {
             path: path.to_owned(),
             found: found.clone(),
         }),
@@ -228,7 +234,10 @@ mod tests {
             (["notes", log::FILE_NAME], false),
             (["notes", "gen-000001"], false),
             (["lost+found", LOCK_FILE], false),
-            (["unreadable-1", ".keyring-1"], false),
+            (["unreadable-20261221T085711Z", ".keyring-1"], false),
+            ([".nfs0001", LOCK_FILE], false),
+            (["gen-go", "gen-py"], true),
+            (["releases", "current"], true),
         ] {
             let directory = tempfile::tempdir().unwrap();
             for name in names {

@@ -20,9 +20,19 @@ pub(super) fn file_names(path: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Recursively removes the permissions of group and others from a directory. Errors are ignored.
-#[cfg(unix)]
+/// Applies [`close_to_others`] to a file, or to a directory and all that it contains.
 pub(super) fn make_private(path: &Path) {
+    close_to_others(path);
+    if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir()) {
+        for name in file_names(path) {
+            make_private(&path.join(name));
+        }
+    }
+}
+
+/// Removes the permissions of group and others, unless the path is a symbolic link. Errors are ignored.
+#[cfg(unix)]
+pub(super) fn close_to_others(path: &Path) {
     use std::os::unix::fs::PermissionsExt;
 
     const GROUP_AND_OTHER_BITS: u32 = 0o077;
@@ -34,16 +44,25 @@ pub(super) fn make_private(path: &Path) {
         permissions.set_mode(permissions.mode() & !GROUP_AND_OTHER_BITS);
         let _ = fs::set_permissions(path, permissions);
     }
-    if metadata.is_dir() {
-        for name in file_names(path) {
-            make_private(&path.join(name));
-        }
-    }
 }
 
 /// Does nothing: on Windows, files inherit the access list of their directory.
 #[cfg(not(unix))]
-pub(super) fn make_private(_: &Path) {}
+pub(super) fn close_to_others(_: &Path) {}
+
+/// True if the directory has the sticky bit, and so is meant for several users, like `/tmp`.
+#[cfg(unix)]
+pub(super) fn is_sticky(path: &Path) -> bool {
+    use std::os::unix::fs::PermissionsExt;
+
+    const STICKY_BIT: u32 = 0o1000;
+    fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & STICKY_BIT != 0)
+}
+
+#[cfg(not(unix))]
+pub(super) fn is_sticky(_: &Path) -> bool {
+    false
+}
 
 /// Creates a directory that only its owner can use.
 pub(super) fn make_directory(path: &Path) -> io::Result<()> {
@@ -121,13 +140,15 @@ const FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between two attempts to lock, rename or remove a file.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The size of all files below a directory, without those that cannot be read.
-pub(super) fn directory_size(path: &Path) -> u64 {
-    let bytes = |name: &String| match fs::metadata(path.join(name)) {
-        Ok(metadata) if metadata.is_dir() => directory_size(&path.join(name)),
+/// The size of a file, or of all files below a directory, without those that cannot be read.
+pub(super) fn total_size(path: &Path) -> u64 {
+    match fs::metadata(path) {
+        Ok(metadata) if metadata.is_dir() => {
+            let names = file_names(path);
+            names.iter().map(|name| total_size(&path.join(name))).sum()
+        }
         found => found.map_or(0, |metadata| metadata.len()),
-    };
-    file_names(path).iter().map(bytes).sum()
+    }
 }
 
 #[cfg(unix)]

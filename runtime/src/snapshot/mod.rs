@@ -1,6 +1,6 @@
 //! The snapshot: the state that a node needs after a restart (docs/internals/storage.md#the-snapshot).
 //!
-//! [`open`] locks and reads the snapshot before any socket opens. It returns the [`PersistedState`] from which the
+//! [`open`] locks and reads the snapshot before the node is created. It returns the [`PersistedState`] from which the
 //! node starts, and the [`Recorder`] for later changes. The driver owns the recorder, which never blocks. A
 //! writer thread saves the records in batches, first to the store and then to the log, and the recorder
 //! reports which of them are on disk ([`Recorder::next_status`]). If the disk fails, recording stops, but the node
@@ -29,6 +29,7 @@ mod image;
 mod import;
 mod log;
 mod mailbox;
+mod names;
 #[cfg(target_os = "linux")]
 mod owner;
 mod recorder;
@@ -56,7 +57,7 @@ pub use drain::{store_drain, stored_drain};
 pub use error::{Found, OpenError};
 pub use mailbox::Backlog;
 pub use recorder::{Recorder, State, Status, Watch};
-pub use restore::Restored;
+pub use restore::{PendingSnapshot, Preview, Restored};
 pub use runs::{HandlerId, HandlerIdentity, Payload, Process, Run, RunId, Stage};
 
 /// The schema of the store that this version writes.
@@ -118,7 +119,7 @@ pub struct Contents {
     pub unreadable: usize,
 }
 
-/// Opens or creates a snapshot, and locks it for this process. Call it before any socket opens, because it
+/// Opens or creates a snapshot, and locks it for this process. Call it before the node runs, because it
 /// blocks while it reads. `now` is the time since the Unix epoch.
 ///
 /// A damaged snapshot is not an error: the node starts with the entries that can be read. If the disk is full or
@@ -168,7 +169,10 @@ pub fn read(path: &Path) -> Result<Contents, OpenError> {
 
     match image {
         Ok(image) => Ok(Contents {
-            bytes: files::directory_size(path),
+            bytes: names::own_entries(path)
+                .iter()
+                .map(|entry| files::total_size(entry))
+                .sum(),
             ..contents(image, worker::now())
         }),
         Err(StorageError::Empty) if !log.exists => Err(no_snapshot(Found::NothingYet)),

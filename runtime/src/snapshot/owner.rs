@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
+use super::{directory, names};
 use fyrd_keys::replace;
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 
@@ -28,7 +29,12 @@ pub(super) fn act_as_owner_of(path: &Path) {
         return;
     }
 
-    chown_from_root(path, uid, gid);
+    if directory::reject_unrelated_directory(path).is_ok() {
+        for entry in names::own_entries(path) {
+            chown_from_root(&entry, uid, gid);
+        }
+    }
+
     setfsgid(Gid::from_raw(gid));
     setfsuid(Uid::from_raw(uid));
     if fs::read_dir(path).or_else(|_| fs::read_dir(parent)).is_err() {

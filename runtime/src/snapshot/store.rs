@@ -314,7 +314,7 @@ impl Store {
         let is_resized = len != self.len;
         self.len = len;
         if is_resized || self.checkpoint.serial.is_multiple_of(BATCHES_PER_SIZE_CHECK) {
-            self.bytes = files::directory_size(&self.dir);
+            self.bytes = files::total_size(&self.dir);
         }
         Ok(())
     }

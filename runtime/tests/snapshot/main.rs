@@ -480,7 +480,7 @@ fn the_dry_run_predicts_whether_a_start_will_rejoin() {
         let profile = Profile::builtin("lan").unwrap();
         let mut node = NodeConfig::new(name, address, profile, 1);
         node.rejoin_after_leave = rejoin_after_leave;
-        let predicted = Restored::would_have_members_to_rejoin(&path, &node);
+        let predicted = snapshot::Preview::read(&path, &node).has_members_to_rejoin;
         let restored = Restored::open(Some(&path), &node).unwrap();
 
         assert_eq!(

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
+use crate::support::tree::Tree;
 use crate::support::{AgentBuilder, Kind, TIMEOUT, eventually};
 
 const SERVICE_UID: u32 = 12345;
@@ -43,21 +44,46 @@ fn snapshot_and_log_belong_to_the_service_even_if_root_runs_the_agent() {
     });
     agent.kill();
 
-    // The agent chowns files that root left there, but a hard link must not give the service a file from elsewhere.
+    // The agent chowns its own files that root left there, but neither a stray file nor one that is linked elsewhere.
     let elsewhere = directory.path().join("elsewhere");
-    fs::write(snapshot.join("left by root"), "").unwrap();
-    fs::write(&elsewhere, "").unwrap();
+    let stray = snapshot.join("left by root");
+    let link = snapshot.join("gen-000001/link");
+    for file in [&elsewhere, &stray, &snapshot.join(".keyring-slots-1")] {
+        fs::write(file, "").unwrap();
+    }
     let author = fs::metadata(&elsewhere).unwrap().uid();
-    fs::hard_link(&elsewhere, snapshot.join("link")).unwrap();
+    fs::hard_link(&elsewhere, &link).unwrap();
 
     agent.restart();
     agent.kill();
-    assert_eq!(fs::metadata(&elsewhere).unwrap().uid(), author);
-    fs::remove_file(snapshot.join("link")).unwrap();
+    for file in [&link, &stray] {
+        assert_eq!(fs::metadata(file).unwrap().uid(), author, "{file:?}");
+        fs::remove_file(file).unwrap();
+    }
 
     let mut found = Vec::new();
     collect_owners(&snapshot, &mut found);
     collect_owners(&log, &mut found);
     found.retain(|(uid, _)| *uid != owner);
     assert_eq!(found, []);
+}
+
+#[test]
+fn a_refused_directory_of_another_user_keeps_roots_files() {
+    let directory = tempfile::tempdir().unwrap();
+    // Without root this fails, and all files belong to the test's user.
+    let _ = chown(directory.path(), Some(SERVICE_UID), Some(SERVICE_UID));
+    fs::create_dir(directory.path().join("bin")).unwrap();
+    for name in ["bin/backup", "lock"] {
+        fs::write(directory.path().join(name), "").unwrap();
+    }
+    let before = Tree::read(directory.path());
+
+    let started = AgentBuilder::new(Kind::Fyrd, "a")
+        .arg(format!("-snapshot={}", directory.path().display()))
+        .try_start();
+
+    let exit = started.expect_err("a refusal");
+    assert!(exit.output.contains("because it contains 'bin'"), "{exit:?}");
+    before.assert_unchanged();
 }

@@ -20,7 +20,7 @@ use crate::secret::Secret;
 use fyrd_core::endpoint::Addresses;
 use fyrd_runtime::address;
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::snapshot::Restored;
+use fyrd_runtime::snapshot::Preview;
 
 /// Runs the steps of startup that precede opening sockets, and probes the ports and directories that the
 /// remaining steps need. This blocks.
@@ -77,8 +77,7 @@ fn create_node(mut setup: Setup, findings: &mut Findings) -> Result<(), Problem>
     // The snapshot may be large, and matters only on a host without an address.
     if own_address::choose(&mut setup, false).is_err() {
         let snapshot = setup.snapshot.as_deref();
-        let remembers =
-            snapshot.is_some_and(|path| Restored::would_have_members_to_rejoin(path, setup.node()));
+        let remembers = snapshot.is_some_and(|path| Preview::read(path, setup.node()).has_members_to_rejoin);
         own_address::choose(&mut setup, remembers)?;
     }
 

@@ -12,8 +12,7 @@ use tracing::{info, warn};
 use crate::clock;
 
 use crate::snapshot::codec::key_tag;
-use crate::snapshot::serf_text::{self, ReadOptions};
-use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, log, open};
+use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, open};
 
 /// The state restored from the snapshot, and the recorder for this run. Without a snapshot, all fields are
 /// empty.
@@ -36,8 +35,8 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Opens this node's snapshot, if it has one, and logs the warnings. Call this before any socket opens,
-    /// so that the node never sends a message before its clocks are restored.
+    /// Opens this node's snapshot, if it has one, and logs the warnings. This changes the snapshot, so a start
+    /// uses [`PendingSnapshot`](super::PendingSnapshot).
     ///
     /// # Errors
     /// Like [`open`].
@@ -87,29 +86,6 @@ impl Restored {
         has_live_members(&self.memory)
     }
 
-    /// Predicts [`Restored::has_members_to_rejoin`] without locking or changing the snapshot, which an agent may be using.
-    pub fn would_have_members_to_rejoin(path: &Path, node: &NodeConfig) -> bool {
-        let now = clock::to_unix(clock::now());
-        let rejoin_after_leave = node.rejoin_after_leave;
-        if path.is_file() {
-            let reading = ReadOptions {
-                node: Some(&node.name),
-                rejoin_after_leave,
-                now,
-            };
-            return serf_text::read(path, reading).is_ok_and(|text| has_live_members(&text.memory));
-        }
-
-        log::read(path)
-            .ok()
-            .and_then(|log| log.image)
-            .is_some_and(|image| {
-                image.owner.node == node.name
-                    && (rejoin_after_leave || !image.left)
-                    && has_live_members(&image.persisted_state(now).0)
-            })
-    }
-
     /// True if this keyring lacks the primary key of the last run, or only one of the two runs encrypts.
     pub(crate) fn had_other_key(&self, ring: Option<&Keyring>) -> bool {
         self.key.is_some_and(|last| match ring {
@@ -119,7 +95,7 @@ impl Restored {
     }
 }
 
-fn has_live_members(persisted: &PersistedState) -> bool {
+pub(super) fn has_live_members(persisted: &PersistedState) -> bool {
     let mut members = persisted.members.iter();
     members.any(|member| member.status == MemberStatus::Alive)
 }

@@ -1,4 +1,4 @@
-//! The phases of the agent's start, in the order of [`start_agent`]: open the snapshot and the sockets, spawn the
+//! The phases of the agent's start, in the order of [`start_agent`]: open the sockets and the snapshot, spawn the
 //! tasks, and join the cluster.
 //!
 //! See [`crate::daemon`] for the terms *node* and *driver*.
@@ -41,10 +41,10 @@ use banner::print_banner;
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::panics::supervise;
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::snapshot::Restored;
+use fyrd_runtime::snapshot::{OpenError, PendingSnapshot};
 use join::{first_join, forward_seeds, seeds_from_options};
 use listeners::{listen_for_dns, listen_for_http, listen_for_rpc, log_rpc_exposure};
-use node::create_node;
+use node::{create_node, open_gossip_sockets};
 use state::create_agent;
 
 /// While repeated log lines are being suppressed, how often the agent checks whether a summary of them is
@@ -92,7 +92,8 @@ struct OpenedComponents {
     has_members_to_rejoin: bool,
 }
 
-/// Opens the snapshot and all sockets. Returns `None` if a signal has aborted the start.
+/// Opens all sockets, and then the snapshot and the host key, so that a failed start does not change these. Returns `None`
+/// if a signal has aborted the start.
 async fn open_components(
     setup: &mut Setup,
     reload: &Reloader,
@@ -105,21 +106,15 @@ async fn open_components(
         () = signals.wait_for_stop(|| reload.request()) => return Ok(None),
     }
 
-    setup.driver.restored = Restored::open(setup.snapshot.as_deref(), setup.node()).map_err(|error| {
-        format!(
-            "Failed to start the Serf agent: Error creating Serf: Failed to setup snapshot: failed to open \
-             snapshot: {error}"
-        )
-    })?;
+    let snapshot =
+        PendingSnapshot::prepare(setup.snapshot.as_deref(), setup.node()).map_err(snapshot_error)?;
     let Some(checks) = first_checks::start(setup, signals, || reload.request()).await? else {
         return Ok(None);
     };
 
-    let has_keys = setup.driver.keyring.is_some();
-    let remembers_members = setup.driver.restored.has_members_to_rejoin();
-    let instance = create_node(setup)
+    let sockets = open_gossip_sockets(setup, snapshot.has_members_to_rejoin())
         .await
-        .map_err(|problem| problem.about("Failed to start the Serf agent: Error creating Serf"))?;
+        .map_err(node_error)?;
 
     let node = setup.node();
     let discovery = setup.mdns.as_ref();
@@ -137,6 +132,11 @@ async fn open_components(
     let http = listen_for_http(setup, console).await?;
     let dns = listen_for_dns(setup, console).await?;
 
+    setup.driver.restored = snapshot.open(setup.node()).map_err(snapshot_error)?;
+    let has_keys = setup.driver.keyring.is_some();
+    let has_members_to_rejoin = setup.driver.restored.has_members_to_rejoin();
+    let instance = create_node(setup, sockets).map_err(node_error)?;
+
     let agent = create_agent(setup, &instance, has_keys, checks, console)?;
     Ok(Some(OpenedComponents {
         agent,
@@ -145,8 +145,16 @@ async fn open_components(
         http,
         dns,
         discovery,
-        has_members_to_rejoin: remembers_members,
+        has_members_to_rejoin,
     }))
+}
+
+fn node_error(problem: Problem) -> Problem {
+    problem.about("Failed to start the Serf agent: Error creating Serf")
+}
+
+fn snapshot_error(error: OpenError) -> Problem {
+    node_error(format!("Failed to setup snapshot: failed to open snapshot: {error}").into())
 }
 
 /// Starts the tasks of all components, and notifies the service manager that the agent is ready.

@@ -28,14 +28,18 @@ const GATEWAY_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval at which the gateway's host name is resolved until that first succeeds.
 const GATEWAY_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Opens the gossip sockets and creates the node.
-pub(super) async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
+/// Opens the gossip sockets, and completes and checks the node's configuration. This changes no file.
+pub(super) async fn open_gossip_sockets(
+    setup: &mut Setup,
+    snapshot_has_members: bool,
+) -> Result<Sockets, Problem> {
     // The address to announce is chosen first, so that no socket is opened if there is none.
-    let bind = own_address::choose(setup, setup.driver.restored.has_members_to_rejoin())?;
+    let bind = own_address::choose(setup, snapshot_has_members)?;
     let config = &mut setup.driver;
     let sockets = Sockets::open(bind)
         .await
         .map_err(|e| Problem::from(e).about("Failed to create memberlist"))?;
+    config.set_bound_port(sockets.local_addr().port());
 
     if config.keyring.is_some() {
         disable_core_dumps();
@@ -64,6 +68,13 @@ pub(super) async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> 
         (None, _) => NatMode::Guest(None),
     };
 
+    config.check()?;
+    Ok(sockets)
+}
+
+/// Creates the node from the open snapshot. This opens the host key, and replaces it if the host has another name.
+pub(super) fn create_node(setup: &mut Setup, sockets: Sockets) -> Result<Instance, Problem> {
+    let config = &mut setup.driver;
     let expects_join = config.has_seeds || config.uses_mdns;
     if !expects_join {
         warn_if_all_members_left(&config.restored);
