@@ -64,10 +64,27 @@ fn chown_from_root(path: &Path, uid: u32, gid: u32) {
 mod tests {
     use super::*;
 
+    const SERVICE: u32 = 4711;
+
+    /// This can fail only as root.
+    #[test]
+    fn no_file_of_a_refused_directory_changes_its_owner() {
+        let directory = tempfile::tempdir().unwrap();
+        let lock = directory.path().join(names::LOCK_FILE);
+        fs::write(&lock, "").unwrap();
+        fs::write(directory.path().join("notes"), "").unwrap();
+        let author = fs::metadata(&lock).unwrap().uid();
+        let _ = lchown(directory.path(), Some(SERVICE), Some(SERVICE));
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| act_as_owner_of(directory.path()));
+        });
+        assert_eq!(fs::metadata(&lock).unwrap().uid(), author);
+    }
+
     /// Only root can change an owner. For other users, this checks that the errors are ignored.
     #[test]
     fn chown_skips_hard_linked_files_and_files_of_other_users() {
-        const SERVICE: u32 = 4711;
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);
         let owner = |name| fs::metadata(path(name)).unwrap().uid();
