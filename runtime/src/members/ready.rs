@@ -132,6 +132,12 @@ mod tests {
     }
 
     #[test]
+    fn the_advice_to_advertise_a_public_address_ends_with_that_address() {
+        let text = Reason::Unreachable(Obstacle::OnlyPublic([192, 0, 2, 1].into())).to_string();
+        assert!(text.ends_with("to the public address 192.0.2.1"), "{text}");
+    }
+
+    #[test]
     fn a_drain_tag_that_is_empty_no_false_or_zero_does_not_drain_the_host() {
         for (reason, drains, written) in [
             ("disk", true, "disk"),

@@ -125,7 +125,7 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.text())?;
         match self {
-            Obstacle::OnlyPublic(ip) => write!(f, "={ip}"),
+            Obstacle::OnlyPublic(ip) => write!(f, " {ip}"),
             _ => Ok(()),
         }
     }
