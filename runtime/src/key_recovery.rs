@@ -50,18 +50,18 @@ pub enum RecoveryError {
     Retired(Fingerprint),
     /// There is no host to try the key on.
     #[error(
-        "this agent knows no member or seed to try the key on, so nothing was changed. Run 'fyrd join ADDRESS' with \
-         a member's address. If that fails because the keys differ, repeat this command"
+        "this agent knows no member or seed to try the key on, so nothing was changed. If a stolen host may have \
+         reached it, {RESTART_ADVICE}. Otherwise run 'fyrd join ADDRESS' with a member's address. If that fails \
+         because the keys differ, repeat this command"
     )]
     NoHosts,
     /// No host has answered with the key.
     #[error(
         "no host answered with the key {key}, so nothing was changed ({}). Get the key with 'fyrd keys export' on a \
          host that took part in the rotation, and check that this host can reach a running member over TCP. \
-         If this agent knows only hosts that are locked out too, run 'fyrd join ADDRESS' with a healthy member, which \
-         fails, and repeat this command at once. But if it has restarted without a snapshot, or a stolen host may have \
-         reached it, restart it with the key, and with -retry-join=ADDRESS in place of any -join. If it has a snapshot, \
-         add -replay for that one start",
+         If this agent has restarted without a snapshot, or a stolen host may have reached it, {RESTART_ADVICE}. \
+         Otherwise, if it knows only hosts that are locked out too, run 'fyrd join ADDRESS' with a healthy member, \
+         which fails, and repeat this command at once",
         describe_counts(.report)
     )]
     Unconfirmed {
@@ -79,6 +79,11 @@ pub enum RecoveryError {
         reason: String,
     },
 }
+
+/// The cure for an agent whose events must not reach the cluster. Errors give it before the cure by a join, because
+/// operators obey the first advice that seems to fit.
+const RESTART_ADVICE: &str = "restart it with the key, and with -retry-join=ADDRESS of a healthy member in place of \
+    any -join. If it has a snapshot, add -replay for that one start";
 
 /// Brings a locked-out agent back with the cluster's current key. `is_forced` skips the checks and the join.
 pub async fn recover(

@@ -274,7 +274,7 @@ fn a_fetched_token_brings_the_missed_events_to_a_forgotten_host() {
 fn an_agent_that_knows_no_host_tries_the_target_of_the_advised_join() {
     let a = AgentBuilder::new(Kind::Fyrd, "a").key(Some(NEW)).start();
     let b = builder("b").start();
-    assert_refused(&b, NEW, "Run 'fyrd join ADDRESS'");
+    assert_restart_is_advised_before_the_join(&assert_refused(&b, NEW, "knows no member or seed"));
     assert_eq!(b.cli(&["join", &a.address()]).code, Some(1));
     recover(&b, NEW).success();
     wait_all_alive(&[&a, &b]);
@@ -299,8 +299,15 @@ fn the_advised_join_brings_back_a_host_whose_seed_is_locked_out_too() {
     recover(&seed, NEW).success();
 
     wait_all_alive(&[&healthy, &seed, &host]);
-    for cure in ["'fyrd join ADDRESS'", "-retry-join=ADDRESS", "-replay"] {
-        assert!(advice.contains(cure), "{advice}");
+    assert_restart_is_advised_before_the_join(&advice);
+}
+
+/// The join lets a stolen host's events into the cluster.
+#[track_caller]
+fn assert_restart_is_advised_before_the_join(advice: &str) {
+    let (before, _) = advice.split_once("'fyrd join ADDRESS'").expect(advice);
+    for part in ["stolen host", "-retry-join=ADDRESS", "-replay"] {
+        assert!(before.contains(part), "{advice}");
     }
 }
 

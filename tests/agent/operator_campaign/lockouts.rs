@@ -111,7 +111,7 @@ impl Cluster {
     fn recover_with_key(&mut self, host: usize, number: usize, rings: &[(usize, Ring)]) {
         let text = key(number).to_text();
         let mut output = self.recover(host, "current.key", &text);
-        if output.stdout.contains("Run 'fyrd join ADDRESS'") {
+        if output.stdout.contains("this agent knows no member or seed") {
             let (member, _) = rings
                 .iter()
                 .find(|(_, ring)| ring[0] == number)
