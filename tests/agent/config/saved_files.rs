@@ -131,6 +131,8 @@ fn a_failed_start_prints_its_cause_even_without_a_terminal() {
             "line 2: retry_interval is \"15\", but takes a unit: \"15s\"",
         ),
         ("{\n“bind”: \"x\"}", "line 2: “ is a curly quote"),
+        ("", "c.json' is empty; restore its settings, or write {} to it"),
+        (" \n", "c.json' is empty"),
         (
             "bind: 127.0.0.1\n",
             " looks like YAML, but config files must be JSON",

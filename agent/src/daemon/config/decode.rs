@@ -31,7 +31,7 @@ pub fn decode(content: &[u8]) -> Result<Options, Problem> {
 /// Parses the text of a configuration file. If several keys are wrong, the error has a line for each.
 pub(super) fn decode_source(source: JsonSource<'_>) -> Result<Options, Problem> {
     let value = go::parse_first(source.text.as_bytes())
-        .map_err(|problem| problem.with_causes(source.explain_syntax_error()))?;
+        .map_err(|problem| problem.with_causes(explain_invalid_json(source)))?;
     let object = match value {
         Value::Null => return Ok(Options::default()),
         Value::Object(object) => object,
@@ -46,6 +46,16 @@ pub(super) fn decode_source(source: JsonSource<'_>) -> Result<Options, Problem> 
     };
     decoder.decode_object("", object);
     decoder.finish()
+}
+
+fn explain_invalid_json(source: JsonSource<'_>) -> Option<String> {
+    if source.text.trim().is_empty() {
+        let path = source.path;
+        return Some(format!(
+            "'{path}' is empty; restore its settings, or write {{}} to it for none"
+        ));
+    }
+    source.explain_syntax_error()
 }
 
 /// The state of the parser: the options so far, and the errors.
