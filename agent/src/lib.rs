@@ -11,6 +11,7 @@ pub mod definition;
 pub mod dns;
 pub mod events;
 pub mod go;
+mod hidden_keys;
 pub mod http;
 pub mod listen;
 #[cfg(test)]

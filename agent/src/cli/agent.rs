@@ -5,13 +5,14 @@ use std::ffi::OsString;
 use clap::{Arg, Command};
 
 use super::flags::stray::StrayArgument;
-use super::flags::{self, Flags, mistyped_keys};
+use super::flags::{self, Flags, joined, mistyped_keys};
 use super::help::Page;
 use super::{Failure, Terminal, suggest_flag, tilde, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
 use crate::daemon::config::options::{self, Entry, OptionKind, Options};
 use crate::daemon::log::console::{Level, format_for_stdout};
+use crate::hidden_keys::hide_keys;
 use fyrd_runtime::problem::Problem;
 
 pub(super) fn define() -> Command {
@@ -71,8 +72,10 @@ fn flag(entry: &'static Entry) -> Arg {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let refuse =
-        |problem: Problem| Failure::error(format_for_stdout(Level::Err, &format!("==> Error: {problem}")));
+    let refuse = |problem: Problem| {
+        let text = hide_keys(&format!("==> Error: {problem}"));
+        Failure::error(format_for_stdout(Level::Err, &text))
+    };
     mistyped_keys::reject_if_taken_as_value(&define(), words).map_err(refuse)?;
 
     let flags = match flags::parse(define(), words) {
@@ -109,7 +112,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     tilde::check_flags(terminal, &flags, &["config-file", "config-dir"]);
     let paths = paths(&flags, daemon::config::variables::env_var);
     let mut options = options(&flags).map_err(refuse)?;
-    options.ignored_key_flag = stray.and_then(|stray| stray.error_unless_encrypted());
+    note_missed_keys(&mut options, words, stray.as_ref());
     // The agent is long-lived, so free the parsed flags.
     drop(flags);
 
@@ -153,6 +156,18 @@ pub(super) fn options(flags: &Flags) -> Result<Options, Problem> {
         }
     }
     Ok(options)
+}
+
+/// Records the key settings among the arguments that have no effect. What follows from them depends on whether any
+/// source gives a key.
+pub(super) fn note_missed_keys(options: &mut Options, words: &[OsString], stray: Option<&StrayArgument<'_>>) {
+    options.ignored_key_flag = stray.and_then(StrayArgument::error_unless_encrypted);
+    let searched = match stray {
+        // An ignored key flag has a more precise error.
+        Some(stray) if stray.key_flag.is_some() => stray.before,
+        _ => words,
+    };
+    options.embedded_settings = joined::embedded_settings(searched);
 }
 
 #[cfg(test)]

@@ -5,11 +5,13 @@ use std::ffi::OsString;
 use clap::Command;
 
 use super::flags::stray::StrayArgument;
-use super::flags::{self, mistyped_keys};
+use super::flags::{self, joined, mistyped_keys};
 use super::{Failure, Terminal, agent, rpc, tilde};
+use crate::daemon::config::options::EmbeddedSetting;
 use crate::daemon::config::schema::schema;
 use crate::daemon::log::console::{Level, format_for_stdout};
 use crate::daemon::validate;
+use crate::hidden_keys::{hide_keys, hide_keys_in};
 
 pub(super) fn define() -> Command {
     Command::new("validate")
@@ -82,6 +84,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
                 terminal.help(&format!(
                     "-{key_flag} would be ignored, so an agent without another key refuses to start\n"
                 ));
+            } else if let Some(reason) = joined::embedded_settings(&words)
+                .iter()
+                .find_map(EmbeddedSetting::error_without_key)
+            {
+                terminal.help(&format!("An agent without another key would report: {reason}\n"));
             }
             return Err(Failure::error(format!("error: {text}")));
         }
@@ -90,12 +97,14 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 
     tilde::check_flags(terminal, &flags, &["config-file", "config-dir"]);
     let paths = agent::paths(&flags, variable);
-    let mut options = agent::options(&flags).map_err(rpc::failed("error"))?;
-    options.ignored_key_flag = stray.and_then(|stray| stray.error_unless_encrypted());
+    let mut options = agent::options(&flags)
+        .map_err(hide_keys_in)
+        .map_err(rpc::failed("error"))?;
+    agent::note_missed_keys(&mut options, &words, stray.as_ref());
     let findings = validate::validate(&paths, &environment, &options);
 
     let warn = |terminal: &mut Terminal<'_>, warning: &str| {
-        let warning = warning.trim_start_matches("Warning: ");
+        let warning = hide_keys(warning.trim_start_matches("Warning: "));
         terminal.line(format_for_stdout(Level::Warn, &format!("warning: {warning}")));
     };
     for warning in &findings.file_warnings {
@@ -109,7 +118,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         if let Some(advice) = problem.advice() {
             text += &format!("\n    {advice}");
         }
-        terminal.line(format_for_stdout(Level::Err, &text));
+        terminal.line(format_for_stdout(Level::Err, &hide_keys(&text)));
     }
     for warning in &findings.warnings {
         warn(terminal, warning);

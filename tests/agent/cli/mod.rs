@@ -7,6 +7,7 @@ mod hints;
 mod job_owner;
 mod join_hints;
 mod many_hosts;
+mod misplaced_keys;
 mod output;
 mod setup_errors;
 mod simulate;

@@ -3,6 +3,7 @@
 //! A command declares its flags as a [`clap::Command`], with the functions below. [`parse`] parses the arguments by
 //! Go's rules, with Go's error messages, and passes them to clap in an unambiguous form.
 
+pub(super) mod joined;
 pub(super) mod mistyped_keys;
 pub(super) mod powershell;
 pub(super) mod stray;
@@ -14,6 +15,7 @@ use std::io::{IsTerminal, Write};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::go;
+use crate::hidden_keys::hide_keys;
 use crate::suggest::suggest;
 
 /// A boolean flag. It is true when given, and a value must be attached with `=`.
@@ -223,7 +225,7 @@ fn misplaced_flags(command: &Command, words: &[OsString]) -> Vec<String> {
         let word = word.to_string_lossy();
         Some(match word.split_once('=') {
             Some((name, _)) if !is_boolean(arg) => name.to_owned(),
-            _ => word.into_owned(),
+            _ => hide_keys(&word),
         })
     };
     let rest = after_leading_flags(command, words);
@@ -255,7 +257,7 @@ pub fn parse_leading(command: Command, words: &[OsString]) -> Result<Flags, Flag
         let Some(arg) = command.get_arguments().find(|arg| arg.get_long() == Some(name)) else {
             return Err(match name {
                 "h" | "help" => FlagError::Help,
-                _ => FlagError::Unknown(redact(name)),
+                _ => FlagError::Unknown(redact_name(name, &text)),
             });
         };
 
@@ -370,12 +372,22 @@ fn quote_value(name: &str, value: &OsStr) -> String {
     go::quote(&value.to_string_lossy())
 }
 
+/// The name of an unknown flag for an error message. `text` is the whole flag, which has the padding if the name is a
+/// key.
+fn redact_name(name: &str, text: &str) -> String {
+    let redacted = redact(name);
+    if redacted != name {
+        return redacted;
+    }
+    hide_keys(text).split('=').next().unwrap_or_default().to_owned()
+}
+
 /// An invalid flag for an error message, without the secret in a typo such as `-encrypt:KEY`.
 fn redact(word: &str) -> String {
     let lowercase = word.to_ascii_lowercase();
     let text = lowercase.trim_start_matches('-');
     let Some(rest) = SECRET_FLAGS.iter().find_map(|flag| text.strip_prefix(flag)) else {
-        return word.to_owned();
+        return hide_keys(word);
     };
     let (flag, rest) = word.split_at(word.len() - rest.len());
     let is_longer_name = rest.chars().all(|c| matches!(c, 'a'..='z' | '-' | '_'));
@@ -387,7 +399,7 @@ fn redact(word: &str) -> String {
 }
 
 fn invalid(text: String) -> FlagError {
-    FlagError::Bad(text)
+    FlagError::Bad(hide_keys(&text))
 }
 
 pub(super) fn is_boolean(arg: &Arg) -> bool {

@@ -3,13 +3,15 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 
-use super::mistyped_keys::{self, PLAINTEXT_ADVICE};
-use super::{Flags, powershell};
+use super::{Flags, mistyped_keys, powershell};
+use crate::daemon::config::options::PLAINTEXT_ADVICE;
+use crate::look_alike::is_typographic;
 
 /// The first ignored argument. It is displayed by its position if it could be a key.
 pub struct StrayArgument<'a> {
     word: &'a OsStr,
-    before: &'a [OsString],
+    /// The arguments that the parser has read.
+    pub before: &'a [OsString],
     /// This argument and all later ones.
     ignored: &'a [OsString],
     /// The first key flag among the ignored arguments.
@@ -77,10 +79,10 @@ impl<'a> StrayArgument<'a> {
 
     /// Names the character that stands in place of the hyphen, if the argument is otherwise a flag.
     pub fn dash_advice(&self) -> Option<String> {
-        let flag = mistyped_keys::intended_flag(self.word)?;
+        let flag = mistyped_keys::intended_option(self.word)?.flag;
         let first = self.word.to_string_lossy().chars().next()?;
         let code = u32::from(first);
-        mistyped_keys::is_typographic(first).then(|| {
+        is_typographic(first).then(|| {
             format!(
                 "The flag begins with {first:?} (U+{code:04X}); retype it as -{flag}, with an ASCII hyphen"
             )
@@ -90,7 +92,7 @@ impl<'a> StrayArgument<'a> {
     /// Says that a config file is among the ignored arguments, because it may hold the key.
     fn ignored_config(&self) -> Option<String> {
         self.ignored.iter().find_map(|word| {
-            let flag = mistyped_keys::intended_flag(word)?;
+            let flag = mistyped_keys::intended_option(word)?.flag;
             let source = match flag {
                 "config-file" => "file",
                 "config-dir" => "directory",
@@ -103,9 +105,7 @@ impl<'a> StrayArgument<'a> {
     }
 
     fn lacks_hyphen(&self) -> bool {
-        self.word
-            .to_string_lossy()
-            .starts_with(mistyped_keys::is_typographic)
+        self.word.to_string_lossy().starts_with(is_typographic)
             || mistyped_keys::find(&[self.word.to_owned()]).is_some()
     }
 }

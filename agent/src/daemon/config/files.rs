@@ -12,7 +12,7 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::daemon::config::error::JsonSource;
-use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, Options};
+use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, EmbeddedSetting, Options};
 use crate::daemon::config::secret_files::warn_if_exposed;
 use crate::daemon::config::variables::{env_var, misnamed_key_variables};
 use crate::daemon::config::{decode, paths, seeds};
@@ -163,7 +163,13 @@ impl ConfigSources {
             text: content.as_str(),
         };
         let decoded = decode::decode_source(source);
-        let options = decoded.map_err(|problem| problem.about(format!("Error decoding '{path}'")))?;
+        let mut options = decoded.map_err(|problem| problem.about(format!("Error decoding '{path}'")))?;
+
+        // A misplaced brace turns options into tags. Like all keys of a file, they may have capitals.
+        let file = format!("'{path}'");
+        let as_setting =
+            |(name, value): (&String, &String)| EmbeddedSetting::in_tag(&file, &name.to_lowercase(), value);
+        options.embedded_settings = options.tags.iter().filter_map(as_setting).collect();
 
         if options.has_secrets() {
             warn_if_exposed(path);
@@ -264,6 +270,17 @@ pub fn read_collecting_errors(
     sources.has_env_options = environment != Options::default();
     options.key_conflict = sources.key_conflict_advice(&environment, flags);
     options.merge_env_and_flags(environment, flags);
+
+    // A key flag inside a config path explains why that path cannot be read, so its error comes first.
+    if !errors.is_empty() && !options.has_key() {
+        let mut in_paths = options
+            .embedded_settings
+            .iter()
+            .filter(|setting| setting.is_in_config_path());
+        if let Some(reason) = in_paths.find_map(EmbeddedSetting::error_without_key) {
+            errors.insert(0, reason.into());
+        }
+    }
 
     errors.extend(paths::clear_misplaced_keys(&mut options));
     sources.notices.extend(seeds::warnings(&options));

@@ -6,12 +6,14 @@
 //!
 //! See [`crate::daemon`] for the terms *gateway*, *guest* and *site*, and [`super`] for *definition*.
 
+mod embedded;
 mod entry;
 mod merge;
 mod parse;
 mod reload;
 mod validate;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::checks;
@@ -24,6 +26,7 @@ use crate::secret::Secret;
 use fyrd_core::node::limits;
 use fyrd_core::serf::Tags;
 
+pub use embedded::{EmbeddedSetting, PLAINTEXT_ADVICE};
 use entry::DefaultValue::{ByteCount, Literal, Profile};
 use entry::ENTRY_DEFAULTS;
 pub use entry::{DefaultValue, Entry, OptionKind};
@@ -60,6 +63,8 @@ macro_rules! options {
             /// Set if a key flag on the command line was ignored: the error to report if the agent has no
             /// other key.
             pub ignored_key_flag: Option<String>,
+            /// The settings that could provide a key, but stand inside the value of another option.
+            pub embedded_settings: BTreeSet<EmbeddedSetting>,
         }
 
         /// All options. Do not reorder them: the configuration fingerprint and the order of errors depend on it.

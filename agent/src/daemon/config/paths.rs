@@ -1,4 +1,4 @@
-//! Detects path options whose value is probably an error: an encryption key, or a path with control
+//! Detects probable errors with paths: an encryption key in place of a path or the reverse, and a path with control
 //! characters or an unexpanded `~`.
 
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use fyrd_keys::Key;
 use fyrd_keys::text::without_quotes;
 
-use super::options::{Entry, OptionKind, Options, TABLE};
+use super::options::{Entry, OptionKind, Options, TABLE, parse_key};
 use crate::go;
 use crate::rpc::dial::UNIX_PREFIX;
 use crate::templates;
@@ -38,6 +38,18 @@ fn looks_like_key(text: &str) -> bool {
         // A path such as /etc/fyrd/secrets/keys is valid base64, too.
         part.ends_with('=') || Key::parse(part).is_ok() && part.contains(char::is_uppercase)
     })
+}
+
+/// A warning if the encryption key is a path that happens to be valid base64. It is no error, because a cluster may
+/// run with that key. It omits the path, which is the key.
+pub fn path_as_key_warning(options: &Options) -> Option<&'static str> {
+    let text = options.encrypt_key.expose();
+    let looks_like_path = text.contains('/') && !text.contains(char::is_uppercase) && !text.contains('=');
+    (looks_like_path && parse_key(&options.encrypt_key).is_ok()).then_some(
+        "Warning: -encrypt (encrypt_key) looks like a path, but that text itself is the key, so it is easy to guess. \
+         Run 'fyrd keys rotate' on one host. Then, on each host, run 'fyrd keys export -out=FILE', and replace the \
+         setting with -encrypt-file=FILE (encrypt_key_file)",
+    )
 }
 
 /// A warning for each option with a path that begins with an unexpanded `~`.

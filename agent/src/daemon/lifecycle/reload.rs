@@ -23,6 +23,7 @@ use crate::daemon::setup::dry_run::{self, placeholder_key};
 use crate::daemon::setup::findings::{CheckMode, Findings};
 use crate::daemon::tags::readiness;
 use crate::daemon::{Agent, encryption};
+use crate::hidden_keys::hide_keys;
 use fyrd_core::node::limits;
 use fyrd_core::serf::{RetryJoin, Seeds, Tags, tags};
 use fyrd_runtime::blocking;
@@ -149,7 +150,7 @@ impl Reloader {
         let read = read.map_err(|error| error.to_string())?;
         let log_causes = |problem: &Problem| {
             for cause in problem.causes() {
-                warn!(target: "agent", "{cause}");
+                warn!(target: "agent", "{}", hide_keys(cause));
             }
         };
         let (mut options, sources) = read.inspect_err(log_causes)?;

@@ -20,6 +20,7 @@ use crate::daemon::log::form::LogFormat;
 use crate::daemon::setup::findings::{CheckMode, Findings};
 use crate::daemon::setup::{self, ReloadableSettings, Setup};
 use crate::go::{self, printable};
+use crate::hidden_keys::hide_keys_in;
 use fyrd_runtime::blocking;
 use fyrd_runtime::panics::isolate;
 use fyrd_runtime::problem::Problem;
@@ -42,7 +43,7 @@ pub fn run_with(
     flags: Options,
 ) -> Result<u8, Problem> {
     console.install_as_global_logger();
-    let outcome = configure_and_run(paths, flags, signals, &console);
+    let outcome = configure_and_run(paths, flags, signals, &console).map_err(hide_keys_in);
 
     let mut stderr_text = String::new();
     if let Err(problem) = &outcome {

@@ -25,6 +25,7 @@ use super::printer::Printer;
 pub use super::rate_limit::RATE_LIMITED_EVENT_NAME;
 use super::rate_limit::{RateLimiter, is_exempt_from_rate_limit};
 use crate::go::{self, printable};
+use crate::hidden_keys::hide_keys;
 use crate::rpc::server::LogTap;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{self, Offered};
@@ -346,8 +347,9 @@ impl LogSubscriber {
 
 impl ConsoleState {
     /// Prints a warning or an error, and passes it to the sinks, which are the only outputs of a service
-    /// without standard output.
+    /// without standard output. The text may quote the configuration, so keys are hidden.
     fn print_and_forward(&mut self, level: Level, text: &str) {
+        let text = &hide_keys(text);
         self.print(level, "==> ", text);
         if level >= self.level {
             self.send_to_sinks(&LogLine::new(level, "agent", text));

@@ -15,6 +15,7 @@ use crate::daemon::log::syslog;
 use crate::daemon::servers::admin_socket;
 use crate::daemon::tags::readiness;
 use crate::go;
+use crate::hidden_keys::hide_keys;
 use crate::rpc::dial::UNIX_PREFIX;
 use crate::secret::Secret;
 use fyrd_core::endpoint::Addresses;
@@ -194,6 +195,7 @@ pub(crate) fn check_writable(key: &str, path: &str) -> Result<(), Problem> {
         return Ok(());
     }
 
+    let has_key = hide_keys(path) != path;
     let path = Path::new(path);
     let dir = match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
@@ -201,7 +203,9 @@ pub(crate) fn check_writable(key: &str, path: &str) -> Result<(), Problem> {
     };
 
     if !dir.is_dir() {
-        return Err(format!("{key}: the directory '{}' does not exist", dir.display()).into());
+        // A key can contain a slash, and only the whole key is recognised and hidden.
+        let shown = if has_key { path } else { dir };
+        return Err(format!("{key}: the directory '{}' does not exist", shown.display()).into());
     }
     if !is_writable(dir) && !is_writable(path) {
         return Err(format!(

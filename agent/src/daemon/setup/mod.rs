@@ -66,6 +66,8 @@ impl ReloadableSettings {
             options.node_name = gethostname::gethostname().to_string_lossy().into_owned();
         }
 
+        check_embedded_settings(options, found);
+        found.warn(paths::path_as_key_warning(options));
         found.warn(addresses::bare_port_warnings(options));
         found.warn(paths::tilde_warnings(options));
 
@@ -310,6 +312,27 @@ fn node_config(
         compress: options.enable_compression != Some(false),
         ..NodeConfig::new(&options.node_name, bind, profile, seed)
     })
+}
+
+/// Reports key settings inside other values. This is the first check, because the later ones use those values, for
+/// example as the name of the log file.
+fn check_embedded_settings(options: &Options, found: &mut Findings) {
+    for setting in &options.embedded_settings {
+        if options.has_key() {
+            found.warn(setting.warning_with_key());
+        } else if !found.has_unreadable_file {
+            found.warn(setting.warning_without_key());
+            if let Some(reason) = setting.error_without_key() {
+                // A reload would publish a new tag.
+                let severity = if setting.is_tag() {
+                    Invalid
+                } else {
+                    PreventsStartup
+                };
+                found.add(severity, reason);
+            }
+        }
+    }
 }
 
 /// Parses the templates. Two templates cannot have the same output file.

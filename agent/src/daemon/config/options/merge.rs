@@ -35,6 +35,8 @@ impl Options {
                 entry.kind.swap(self, over);
             }
         }
+        self.embedded_settings
+            .extend(std::mem::take(&mut over.embedded_settings));
     }
 
     /// Merges the environment and the flags into the options from files. A key file takes precedence over a key in the

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::entry::DefaultValue::{ByteCount, Literal};
 use super::entry::{Entry, OptionKind};
-use super::{ENCRYPTION_KEY_OPTIONS, Options, TABLE};
+use super::{ENCRYPTION_KEY_OPTIONS, EmbeddedSetting, Options, TABLE};
 use crate::go::{self, NumberError};
 use crate::secret::Secret;
 use fyrd_keys::text::without_quotes;
@@ -42,7 +42,11 @@ impl Options {
             };
 
             entry.reject_empty_key(&name, &text)?;
-            for text in entry.split_env_value(&text) {
+            let texts = entry.split_env_value(&text);
+            options
+                .embedded_settings
+                .extend(EmbeddedSetting::in_values(entry, &name, &texts));
+            for text in texts {
                 entry
                     .parse_into(&mut options, &name, &text)
                     .map_err(|error| match error {
