@@ -33,8 +33,8 @@ pub(super) fn define() -> Command {
              inspect\tShow the state that the agent would restore: clocks, members, and the events and \
              queries it has already handled. Also reads Serf's text snapshots.\n\
              export\tConvert the snapshot to Serf's text format, so that a Serf agent can rejoin the \
-             cluster without replaying old events. That format omits tags and members that have failed or \
-             left.\n\n\
+             cluster without replaying old events. That format omits tags, queued handler runs, and \
+             members that have failed or left.\n\n\
              To switch a host back to Serf, export over the snapshot itself with -force. Fyrd's snapshot is \
              then kept next to it under another name.",
         )
@@ -125,6 +125,13 @@ fn export(terminal: &mut Terminal<'_>, flags: &Flags, path: &Path) -> Result<(),
             "Warning: skipping member {name}, which Serf's format cannot represent\n"
         ));
     }
+    if snapshot.queued_runs > 0 {
+        terminal.help(&format!(
+            "Warning: skipping {}, which Serf's format cannot represent. Serf will not handle those events; \
+             send them again if this host needs them\n",
+            counted(snapshot.queued_runs, "queued handler run")
+        ));
+    }
     if StoredKeyring::in_directory(path).exists() {
         terminal.help(
             "Warning: the cluster's keys have changed since this agent was configured, and Serf cannot read \
@@ -191,6 +198,7 @@ struct Snapshot {
     /// True if the node left gracefully.
     left: bool,
     persisted: PersistedState,
+    queued_runs: usize,
     warnings: Vec<String>,
     store: Option<StoreInfo>,
 }
@@ -219,13 +227,14 @@ impl Snapshot {
     }
 
     fn read_store(path: &Path) -> Result<Snapshot, Failure> {
-        let contents =
-            fyrd_runtime::snapshot::read(path).map_err(|error| read_error(path, &error.to_string()))?;
+        let (contents, queued_runs) = fyrd_runtime::snapshot::read_with_queued_runs(path)
+            .map_err(|error| read_error(path, &error.to_string()))?;
         Ok(Snapshot {
             kind: Kind::Fyrd,
             node: Some(contents.node),
             left: contents.left,
             persisted: contents.memory,
+            queued_runs,
             warnings: match contents.unreadable {
                 0 => Vec::new(),
                 count => vec![format!(
@@ -255,6 +264,7 @@ impl Snapshot {
             node: None,
             left: imported.left,
             persisted: imported.memory,
+            queued_runs: 0,
             warnings: warning_lines(imported.warnings),
             store: None,
         })

@@ -147,6 +147,14 @@ pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), Ope
 /// # Errors
 /// As for [`open`], or if there is no snapshot, or if both the log and the store are damaged.
 pub fn read(path: &Path) -> Result<Contents, OpenError> {
+    read_with_queued_runs(path).map(|(contents, _)| contents)
+}
+
+/// Like [`read`], but also returns the number of handler runs that have not started.
+///
+/// # Errors
+/// As for [`read`].
+pub fn read_with_queued_runs(path: &Path) -> Result<(Contents, usize), OpenError> {
     let no_snapshot = |found| OpenError::NoSnapshot {
         path: path.to_owned(),
         found,
@@ -168,13 +176,18 @@ pub fn read(path: &Path) -> Result<Contents, OpenError> {
     };
 
     match image {
-        Ok(image) => Ok(Contents {
-            bytes: names::own_entries(path)
-                .iter()
-                .map(|entry| files::total_size(entry))
-                .sum(),
-            ..contents(image, worker::now())
-        }),
+        Ok(image) => {
+            let runs = image.runs().into_values().flatten();
+            let queued = runs.filter(|run| !matches!(run.stage, Stage::Started(_))).count();
+            let contents = Contents {
+                bytes: names::own_entries(path)
+                    .iter()
+                    .map(|entry| files::total_size(entry))
+                    .sum(),
+                ..contents(image, worker::now())
+            };
+            Ok((contents, queued))
+        }
         Err(StorageError::Empty) if !log.exists => Err(no_snapshot(Found::NothingYet)),
         Err(error) => Err(OpenError::storage(path, error)),
     }

@@ -108,6 +108,28 @@ fn queued_runs_resume_once_and_in_order_after_any_signal() {
 }
 
 #[test]
+fn an_export_for_serf_warns_with_the_number_of_queued_runs() {
+    let mut agent = with_backlog(HANDLER_CONFIG);
+    let snapshot = agent.file("snapshot");
+    let export = || Kind::Fyrd.run(&["snapshot", "export", snapshot.to_str().expect("a path")]);
+    agent.kill();
+
+    // The run that has started is not counted.
+    let output = export();
+    let warning = "Warning: skipping 2 queued handler runs,";
+    assert!(output.stderr.starts_with(warning), "{output:?}");
+    assert!(!output.success().contains("Warning"));
+
+    agent.write("go", "");
+    agent.restart();
+    flush_and_read_run_log(&agent);
+    agent.signal("INT");
+    agent.wait_for_exit();
+    let output = export();
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
+}
+
+#[test]
 fn a_surviving_script_is_killed_at_its_timeout() {
     let mut agent = with_backlog(HANDLER_CONFIG);
     agent.kill();
