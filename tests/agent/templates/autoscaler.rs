@@ -59,6 +59,14 @@ impl Autoscaler {
         });
     }
 
+    /// A web host that joins the load balancer, and answers the query `load` with this command.
+    fn web_host(&self, name: &str, load: &str) -> AgentBuilder {
+        AgentBuilder::new(Kind::Fyrd, name)
+            .args(["-profile=local", "-tag=role=web"])
+            .arg(format!("-event-handler=query:load={load}"))
+            .join(&self.agent)
+    }
+
     /// The recorded decisions, without times and host names.
     fn decisions(&self) -> Vec<String> {
         let lines = self.agent.lines("decisions");
@@ -138,8 +146,8 @@ fn the_autoscaler_survives_a_corrupt_decisions_file_and_a_missing_start_command(
     // Garbage as a power cut can leave it, and an entry from another program.
     let now = UNIX_EPOCH.elapsed().expect("a time").as_secs();
     let lines = [
-        &b"\0\0\x001 start web-a\n1 \xff\n"[..],
-        format!("{now} start web-b\n").as_bytes(),
+        &b"\0\0\x001 start web-00000a\n1 \xff\n"[..],
+        format!("{now} start web-00000b\n").as_bytes(),
     ]
     .concat();
     decisions
@@ -155,19 +163,100 @@ fn the_autoscaler_stops_a_host_that_is_not_ready_before_a_healthy_one() {
     let mut scaler = Autoscaler::start(&[decision_handler_flag()], &[("min = 1", "min = 0")]);
     let web = |name: &str, check: &str| {
         let checks = format!(r#"{{"checks": [{{"name": "web", "command": "{check}"}}]}}"#);
-        AgentBuilder::new(Kind::Fyrd, name)
-            .args([
-                "-profile=local",
-                "-tag=role=web",
-                "-event-handler=query:load=echo 0",
-            ])
+        scaler
+            .web_host(name, "echo 0")
             .arg("-config-file=checks.json")
             .with_file("checks.json", &checks)
-            .join(&scaler.agent)
             .start()
     };
 
-    let _hosts = [web("a", "false"), web("b", "true")];
+    let _hosts = [web("web-00000a", "false"), web("web-00000b", "true")];
     scaler.wait_for_log(" stop ");
-    assert!(scaler.agent.read("scale.log").contains(" stop a\n"));
+    assert!(scaler.agent.read("scale.log").contains(" stop web-00000a\n"));
+}
+
+/// A `load` handler that counts the autoscaler's looks.
+const IDLE: &str = "echo >>looks; echo 0";
+
+fn wait_for_looks(host: &Agent, count: usize) {
+    let wanted = host.lines("looks").len() + count;
+    until("the autoscaler looks", || host.lines("looks").len() >= wanted);
+}
+
+#[test]
+#[ignore = "tools"]
+fn the_autoscaler_stops_only_hosts_with_a_name_of_its_own_pattern() {
+    let mut scaler = Autoscaler::start(&[decision_handler_flag()], &[("min = 1", "min = 0")]);
+    let others = ["www", "web-1", "web-00000a-db"].map(|name| scaler.web_host(name, IDLE).start());
+    wait_for_looks(&others[2], 6);
+    assert_eq!(scaler.decisions(), [""; 0]);
+    scaler.wait_for_log("so none is stopped");
+
+    let _own = scaler.web_host("web-00000a", IDLE).start();
+    scaler.wait_for_log(" stop ");
+    assert!(scaler.agent.read("scale.log").contains(" stop web-00000a\n"));
+}
+
+#[test]
+#[ignore = "tools"]
+fn the_autoscaler_does_not_finish_a_recorded_stop_of_a_host_that_is_not_its_own() {
+    let mut scaler = Autoscaler::start(&[decision_handler_flag()], &[("min = 1", "min = 0")]);
+    scaler.agent.write("decisions", "1 stop www\n1 stop web-00000a\n");
+    scaler.wait_for_log(" stop web-00000a again");
+    assert!(!scaler.agent.read("scale.log").contains("www"));
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_look_with_a_silent_host_restarts_the_count_of_calm_looks() {
+    let mut scaler = Autoscaler::start(&[decision_handler_flag()], &[("min = 1", "min = 0")]);
+    let load = "echo >>looks; [ $(($(wc -l <looks) % 3)) = 0 ] && [ ! -e steady ] && echo unknown || echo 0";
+    let host = scaler.web_host("web-00000a", load).start();
+    wait_for_looks(&host, 8);
+    assert_eq!(scaler.decisions(), [""; 0]);
+
+    host.write("steady", "");
+    scaler.wait_for_log(" stop web-00000a");
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_look_that_fails_restarts_the_count_of_calm_looks() {
+    let mut scaler = Autoscaler::start(&[decision_handler_flag()], &[("min = 1", "min = 0")]);
+    // The autoscaler reads its decisions after the query, and cannot read a directory.
+    let decisions = scaler.agent.file("decisions");
+    let load = format!(
+        "file='{}'; rmdir \"$file\"; echo >>looks; echo 0
+        [ $(($(wc -l <looks) % 3)) != 0 ] || [ -e steady ] || mkdir \"$file\"",
+        decisions.display()
+    );
+    let host = scaler.web_host("web-00000a", "sh load 2>/dev/null");
+    let host = host.with_file("load", &load).start();
+    wait_for_looks(&host, 8);
+    assert!(!scaler.agent.read("scale.log").contains(" stop "));
+
+    host.write("steady", "");
+    scaler.wait_for_log(" stop web-00000a");
+}
+
+#[test]
+#[ignore = "tools"]
+fn the_autoscaler_reads_the_drain_tag_as_the_agent_does() {
+    let mut scaler = Autoscaler::start(&[decision_handler_flag()], &[("min = 1", "min = 0")]);
+    let host = scaler.web_host("www", IDLE).start();
+    scaler.wait_for_log("1 hosts ready");
+
+    for (value, ready) in [("false", 1), (" No ", 1), ("no disk", 0), ("0", 1), ("", 1)] {
+        host.cli(&["tags", &format!("-set=drain={value}")]).success();
+        until("the tag has spread", || {
+            let members = scaler.agent.members().expect("the members");
+            members
+                .iter()
+                .any(|member| member.tags.get("drain").is_some_and(|tag| tag == value))
+        });
+        wait_for_looks(&host, 3);
+        let log = scaler.agent.lines("scale.log");
+        let view = log.last().expect("a line");
+        assert!(view.contains(&format!(" {ready} hosts ready")), "{value:?}");
+    }
 }
