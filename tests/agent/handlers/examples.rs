@@ -1,7 +1,16 @@
-//! The handlers of `examples/handlers`, on real hosts with the package.
+//! The handlers of `examples/handlers`, on real hosts with the package. The submodules test one script each.
+
+mod deploy;
+mod notify;
+mod rolling_restart;
+mod units;
+
+use std::process::Command;
 
 use crate::support::hosts::Hosts;
-use crate::support::{run_in_parallel, until};
+use crate::support::{CommandOutput, run_in_parallel, until};
+
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/handlers");
 
 /// A webhook server for the first host, which appends each POST body to a file.
 const WEBHOOK_SERVER: &str = r#"
@@ -23,6 +32,15 @@ fn polkit_rule() -> String {
     rule.replace("nginx.service", "web.service")
 }
 
+fn output_of(command: &mut Command) -> CommandOutput {
+    let output = command.output().expect("the command starts");
+    CommandOutput {
+        code: output.status.code(),
+        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+    }
+}
+
 const WEB_HOSTS: [usize; 3] = [1, 2, 3];
 
 fn start() -> Hosts {
@@ -31,12 +49,11 @@ fn start() -> Hosts {
         0,
         &format!("systemd-run --unit=hook python3 -c '{WEBHOOK_SERVER}'"),
     );
-    let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/handlers");
     run_in_parallel(&[0, 1, 2, 3], |&host| {
         let directory = hosts.root(host).join("etc/fyrd/handlers");
-        let copied = std::process::Command::new("cp")
+        let copied = Command::new("cp")
             .arg("-r")
-            .arg(examples)
+            .arg(EXAMPLES)
             .arg(&directory)
             .status();
         assert!(copied.is_ok_and(|status| status.success()), "cp");

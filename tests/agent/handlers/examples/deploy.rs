@@ -1,0 +1,145 @@
+//! The `deploy` handler, with Git repositories in a temporary directory.
+
+use std::fs;
+
+use tempfile::TempDir;
+
+use super::{EXAMPLES, output_of};
+use crate::support::CommandOutput;
+use crate::support::tier::{is_root, tool};
+
+/// The repository `origin` and its clone `site`, both at the tag `v1`.
+struct Repositories(TempDir);
+
+impl Repositories {
+    fn new() -> Repositories {
+        let repositories = Repositories(tempfile::tempdir().expect("a directory"));
+        let create = "git init -q -b main origin; mkdir origin/sub; echo kept >origin/sub/kept";
+        repositories.run(create).success();
+        repositories.commit("v1", "git tag v1; git clone -q . ../site");
+        repositories
+    }
+
+    fn run(&self, script: &str) -> CommandOutput {
+        let mut shell = tool("sh");
+        shell.args(["-ec", script]).current_dir(self.0.path());
+        shell.env("GIT_CONFIG_GLOBAL", "/dev/null");
+        for who in ["AUTHOR", "COMMITTER"] {
+            shell.env(format!("GIT_{who}_NAME"), "test");
+            shell.env(format!("GIT_{who}_EMAIL"), "test@example.org");
+        }
+        output_of(&mut shell)
+    }
+
+    /// Commits a new text of the page to `origin`, and then runs a script there.
+    fn commit(&self, text: &str, then: &str) {
+        let script = format!("cd origin; echo {text} >page; git add -A; git commit -qm {text}; {then}");
+        self.run(&script).success();
+    }
+
+    fn deploy(&self, version: &str) -> CommandOutput {
+        // Root could otherwise write to any directory.
+        let launcher = if is_root() {
+            "setpriv --bounding-set=-dac_override --inh-caps=-all"
+        } else {
+            ""
+        };
+        self.run(&format!(
+            "echo {version} | SITE=site {launcher} '{EXAMPLES}/deploy'"
+        ))
+    }
+
+    #[track_caller]
+    fn assert_deploys(&self, version: &str, page: &str) {
+        assert_eq!(self.deploy(version).success(), format!("deployed {version}\n"));
+        let deployed = fs::read_to_string(self.0.path().join("site/page")).expect("the page");
+        assert_eq!(deployed.trim(), page);
+    }
+
+    #[track_caller]
+    fn assert_fails(&self, version: &str, error: &str) {
+        let output = self.deploy(version);
+        assert_eq!((output.code, output.stdout.as_str()), (Some(1), ""), "{output:?}");
+        assert!(output.stderr.contains(error), "{output:?}");
+    }
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_version_is_a_tag_or_else_a_branch_of_the_origin_or_else_a_commit() {
+    let site = Repositories::new();
+    site.commit("second", "git branch v1");
+    site.assert_deploys("main", "second");
+    site.assert_deploys("v1", "v1");
+    let commit = site.run("git -C origin rev-parse --short HEAD").success();
+    site.assert_deploys(commit.trim(), "second");
+    site.assert_fails("nosuch", "no tag, branch or commit 'nosuch'");
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_branch_that_the_origin_has_deleted_is_not_deployed() {
+    let site = Repositories::new();
+    site.commit("second", "git branch -m trunk");
+    site.assert_fails("main", "no tag, branch or commit 'main'");
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_moved_tag_is_deployed_at_its_new_commit() {
+    let site = Repositories::new();
+    site.commit("second", "git tag -f v1");
+    site.assert_deploys("v1", "second");
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_deploy_fails_until_it_can_replace_a_file() {
+    check_unwritable_directory("echo new >origin/sub/kept", "grep new site/sub/kept");
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_deploy_fails_until_it_can_delete_a_file() {
+    check_unwritable_directory("rm origin/sub/kept", "test ! -e site/sub/kept");
+}
+
+fn check_unwritable_directory(change: &str, check: &str) {
+    let site = Repositories::new();
+    site.run(&format!("{change}; chmod a-w site/sub")).success();
+    site.commit("v2", "git tag v2");
+    site.assert_fails("v2", "chown -R");
+    site.assert_fails("v2", "sub/kept");
+
+    site.run("chmod u+w site/sub; git -C site reset --hard").success();
+    site.assert_deploys("v2", "v2");
+    site.run(check).success();
+}
+
+#[test]
+#[ignore = "tools"]
+fn an_edit_of_a_tracked_file_fails_the_deploy_and_is_kept() {
+    // The new version changes only the page.
+    for file in ["page", "sub/kept"] {
+        let site = Repositories::new();
+        site.run(&format!("echo edited >site/{file}")).success();
+        site.commit("v2", "git tag v2");
+        site.assert_fails("v2", "git reset --hard");
+        site.run(&format!("grep edited site/{file}")).success();
+    }
+}
+
+#[test]
+#[ignore = "tools"]
+fn untracked_touched_and_restructured_files_do_not_fail_a_deploy() {
+    let site = Repositories::new();
+    site.run("echo mine >site/upload; touch -t 200001010000 site/sub/kept")
+        .success();
+    site.assert_deploys("v1", "v1");
+
+    site.run("cd origin; mv sub new; ln -s new sub").success();
+    site.commit("v2", "git tag v2");
+    site.assert_deploys("v2", "v2");
+    site.assert_deploys("v1", "v1");
+    site.run("grep mine site/upload").success();
+}
