@@ -215,3 +215,89 @@ only_a_keyring_that_serf_cannot_read_is_rewritten() {
         echo "$form" | cmp - ring
     done
 }
+
+a_wrong_snapshot_path_changes_nothing() {
+    rejoins replace-binary fyrd
+    for path in /missing /var/lib/serf /var/lib/serf/snap.serf-imported ''; do
+        is_refused "snapshot is '/var/lib/serf/snap'" restore-binary serf "$path"
+    done
+    migrate-serf restore-binary serf /var/lib/serf/snap/
+    runs go
+
+    rejoins replace-binary fyrd
+    systemctl stop serf
+    for path in /missing /var/lib/serf; do
+        is_refused "Pass the unit's snapshot" restore-binary serf $path
+    done
+    migrate-serf restore-binary serf /var/lib/serf/snap
+    runs go
+}
+
+the_state_of_a_disabled_agent_is_copied_back() {
+    rejoins switch-service fyrd
+    fyrd keys rotate
+    fyrd tags -set role=db
+    fyrd event handled
+    clock=$(fyrd info | grep event_time)
+    systemctl disable --now fyrd
+    # A host that an old version has migrated gets this file by hand, just before the rollback.
+    touch /etc/fyrd/from-serf.env
+    is_refused 'restore-service first' restore-binary serf /var/lib/serf/snap
+
+    MIGRATE_TIMEOUT=20 migrate-serf restore-service
+    runs go
+    serf keys -list | grep -F '[2/2]'
+    serf members -tag role=db | grep alpha
+    grep -x "event-clock: $((${clock##* } - 1))" /var/lib/serf/snap
+}
+
+# A rollback must neither stop Serf nor replace its files.
+keeps_serf_running() {
+    pid=$(systemctl show -p MainPID serf)
+    migrate-serf restore-service 2>errors
+    grep 'Nothing is copied back' errors
+    [ "$(systemctl show -p MainPID serf)" = "$pid" ]
+}
+
+newer_files_of_serf_are_kept() {
+    rejoins switch-service fyrd
+    systemctl disable --now fyrd
+    systemctl start serf
+    eventually 'serf members -status=alive | grep gamma'
+    serf tags -set role=newer
+    key=$(serf keygen)
+    serf keys -install="$key"
+    keeps_serf_running
+
+    # Each of the files is enough.
+    for file in snap ring tags; do
+        systemctl stop serf
+        touch -d yesterday /var/lib/serf/{snap,ring,tags}
+        touch /var/lib/serf/$file
+        migrate-serf restore-service
+        grep -F "$key" /var/lib/serf/ring
+        grep newer /var/lib/serf/tags
+    done
+}
+
+a_copy_that_failed_halfway_is_repeated() {
+    rejoins switch-service fyrd
+    fyrd tags -set role=last
+    systemctl disable --now fyrd
+    mount --bind -o ro /var/lib/serf/tags /var/lib/serf/tags
+    fails_with Read-only restore-service
+    umount /var/lib/serf/tags
+    migrate-serf restore-service
+    serf members -tag role=last | grep alpha
+}
+
+a_second_rollback_does_not_restart_a_serf_without_files() {
+    echo "{\"encrypt_key\": \"$(cut -d'"' -f2 /var/lib/serf/ring | grep -m 1 =)\"}" >/etc/serf/agent.json
+    # Otherwise, from-serf refuses to replace the state of the last migration.
+    rm /etc/fyrd/zz-fyrd.json
+    systemctl restart serf
+    eventually 'serf members -status=alive | grep gamma'
+    rejoins switch-service fyrd
+    rejoins restore-service go
+    keeps_serf_running
+}

@@ -168,6 +168,26 @@ fn migrate_serf_succeeds_only_when_the_host_has_rejoined() {
     }
 }
 
+#[test]
+#[ignore = "root"]
+fn a_rollback_uses_the_newest_state_and_the_right_snapshot() {
+    let hosts = serf_hosts(
+        r#"echo "[\"$KEY\"]" >/var/lib/serf/ring
+        echo '{"keyring_file": "/var/lib/serf/ring", "snapshot_path": "/var/lib/serf/snap",
+            "tags_file": "/var/lib/serf/tags"}' >/etc/serf/agent.json
+        systemctl enable --now serf"#,
+    );
+    for case in [
+        "a_wrong_snapshot_path_changes_nothing",
+        "the_state_of_a_disabled_agent_is_copied_back",
+        "newer_files_of_serf_are_kept",
+        "a_copy_that_failed_halfway_is_repeated",
+        "a_second_rollback_does_not_restart_a_serf_without_files",
+    ] {
+        run_shell_test(&hosts, case);
+    }
+}
+
 /// Runs a function of `migrate_serf.sh` on `alpha`.
 fn run_shell_test(hosts: &Hosts, name: &str) {
     run_script(
