@@ -278,9 +278,14 @@ newer_files_of_serf_are_kept() {
         grep -F "$key" /var/lib/serf/ring
         grep newer /var/lib/serf/tags
     done
+
+    systemctl enable fyrd
+    migrate-serf restore-service
+    if grep newer /var/lib/serf/tags; then exit 1; fi
 }
 
 a_copy_that_failed_halfway_is_repeated() {
+    serf tags -set role=first
     rejoins switch-service fyrd
     fyrd tags -set role=last
     systemctl disable --now fyrd
@@ -294,7 +299,7 @@ a_copy_that_failed_halfway_is_repeated() {
 a_second_rollback_does_not_restart_a_serf_without_files() {
     echo "{\"encrypt_key\": \"$(cut -d'"' -f2 /var/lib/serf/ring | grep -m 1 =)\"}" >/etc/serf/agent.json
     # Otherwise, from-serf refuses to replace the state of the last migration.
-    rm /etc/fyrd/zz-fyrd.json
+    rm -f /etc/fyrd/zz-fyrd.json
     systemctl restart serf
     eventually 'serf members -status=alive | grep gamma'
     rejoins switch-service fyrd
