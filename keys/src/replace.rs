@@ -258,11 +258,14 @@ pub fn stage_anywhere(
     write: impl Fn(&mut File) -> io::Result<()>,
 ) -> Result<Staged, ReplaceError> {
     let error = match stage(path, access, &write) {
-        Err(error) if error.allows_in_place() && !is_device(path) => error,
+        Err(error) if error.allows_in_place() => error,
         result => return result,
     };
 
     match destination(path) {
+        Ok(target) if is_device(&target) => {
+            stage_in(Path::new(SHARED_MEMORY), target, None, Access::Owner, write).map_err(|_| error)
+        }
         Ok(target) if OpenOptions::new().write(true).open(&target).is_ok() => {
             let old = fs::metadata(&target).ok();
             let stage_in = |dir: &Path| stage_in(dir, target.clone(), old.clone(), access, &write);

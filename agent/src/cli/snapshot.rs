@@ -20,7 +20,7 @@ use crate::go::printable::word;
 use fyrd_core::node::memory::{MemberRecord, PersistedState};
 use fyrd_core::serf::{Tags, tags};
 use fyrd_core::time::Time;
-use fyrd_keys::replace::{Access, replace};
+use fyrd_keys::replace::{Access, is_device, replace};
 use fyrd_keys::stored::StoredKeyring;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::serf_text::{self, ReadOptions, Warnings};
@@ -175,6 +175,12 @@ fn write(path: &Path, text: &str, force: bool) -> Result<Option<PathBuf>, Proble
             )
             .into()
         });
+    }
+    if path.exists() && !path.is_file() && !is_device(path) {
+        return Err(format!(
+            "Error writing '{shown}': it is a pipe or socket; omit -output, and redirect the output instead"
+        )
+        .into());
     }
     replace(path, Access::Usual, |file| file.write_all(text.as_bytes()))
         .map(|()| None)

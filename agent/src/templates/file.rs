@@ -20,7 +20,7 @@ pub(super) fn stage(path: &Path, text: &str, mode: Option<u32>) -> Result<Option
     let target = target(path)?;
     let write = |file: &mut File| file.write_all(text.as_bytes());
     if replace::is_device(&target) {
-        return replace::stage(&target, Access::Kept, write)
+        return replace::stage_anywhere(&target, Access::Kept, write)
             .map(Some)
             .map_err(replace_error);
     }
@@ -147,7 +147,7 @@ pub(super) fn is_due(path: &Path) -> bool {
     !can_mark && path.exists()
 }
 
-/// A device has no marker, because each start writes it and runs the command.
+/// A device has no marker, because each start writes to it and runs the command.
 fn due_marker(path: &Path) -> Option<PathBuf> {
     if replace::is_device(path) {
         return None;

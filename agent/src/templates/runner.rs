@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sha2::{Digest, Sha256};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
@@ -34,6 +35,7 @@ use crate::scripts::shell::{Shell, quoted};
 use crate::unreadable;
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
+use fyrd_keys::replace::is_device;
 use fyrd_keys::text;
 use fyrd_runtime::clock;
 use fyrd_runtime::log_throttle::LogThrottle;
@@ -198,6 +200,7 @@ impl Templates {
             command_due: false,
             has_warned_of_ownership: false,
             version: None,
+            written_digest: None,
             written: self.written.clone(),
             other_writes: self.written.subscribe(),
             log_throttle: LogThrottle::new(LOG_REPEAT_INTERVAL),
@@ -246,6 +249,8 @@ struct Task<S> {
     has_warned_of_ownership: bool,
     /// The version of the file after the last success.
     version: Version,
+    /// The digest of the last text that this task has written. A device cannot be read to find out.
+    written_digest: Option<[u8; 32]>,
     written: watch::Sender<u64>,
     /// Notifies this task when another task writes a file.
     other_writes: watch::Receiver<u64>,
@@ -400,8 +405,16 @@ impl<S: MemberSource> Task<S> {
         let named = rendered.named;
         let path = spec.dst.clone();
         let mode = spec.mode;
-        let staged = blocking(move || file::stage(&path, &rendered.text, mode)).await;
-        if let Some(staged) = staged.map_err(StaleReason::Failed)? {
+        let written_digest = self.written_digest;
+        let staged = blocking(move || {
+            let digest = Sha256::digest(&rendered.text).into();
+            if written_digest == Some(digest) && is_device(&path) {
+                return Ok(None);
+            }
+            let staged = file::stage(&path, &rendered.text, mode)?;
+            Ok(staged.map(|staged| (staged, digest)))
+        });
+        if let Some((staged, digest)) = staged.await.map_err(StaleReason::Failed)? {
             let checked = self.check(staged.path()).await;
             // The check may have taken long, and a reload may have replaced this template. The file then belongs to the
             // new settings.
@@ -428,6 +441,7 @@ impl<S: MemberSource> Task<S> {
                 warn!(target: "agent", "Template {}: {warning}", spec.name());
             }
 
+            self.written_digest = Some(digest);
             self.report.borrow_mut().written += 1;
             self.command_due = has_command;
             self.notify_written();

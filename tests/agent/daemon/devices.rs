@@ -7,13 +7,14 @@ use crate::support::tier::Tier;
 use crate::support::tree::Tree;
 use crate::support::{AgentBuilder, Kind, until};
 
-const NULL: [&str; 3] = ["c", "1", "3"];
-const FULL: [&str; 3] = ["c", "1", "7"];
+const NULL: &[&str] = &["c", "1", "3"];
+const FULL: &[&str] = &["c", "1", "7"];
 /// No driver has this number.
-const DISK: [&str; 3] = ["b", "0", "0"];
+const DISK: &[&str] = &["b", "0", "0"];
+const PIPE: &[&str] = &["p"];
 
 /// Creates a device, and returns its path.
-fn create_device(directory: &Path, name: &str, kind: [&str; 3]) -> String {
+fn create_device(directory: &Path, name: &str, kind: &[&str]) -> String {
     Tier::Root.require();
     let path = directory.join(name);
     let created = Command::new("mknod")
@@ -52,9 +53,37 @@ fn a_device_as_a_templates_output_stays_a_device_and_the_command_runs() {
     }
 }
 
+/// The second template is a file, and shows that the agent has rendered the change.
 #[test]
 #[ignore = "root"]
-fn an_export_is_written_into_a_character_device_and_refused_for_a_disk() {
+fn a_device_gets_the_output_again_only_if_that_has_changed() {
+    let directory = device_directory();
+    let device = create_device(directory.path(), "null", NULL);
+    let config = serde_json::json!({"templates": [
+        {"src": "role.j2", "dst": device, "min": 0, "wait": "10ms", "check": "cat {} >>written"},
+        {"src": "rack.j2", "dst": "rack", "min": 0},
+    ]});
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .with_file("role.j2", "{{ alive[0].tags.role }}")
+        .with_file("rack.j2", "{{ alive[0].tags.rack }}")
+        .with_file("config.json", &config.to_string())
+        .args(["-config-file=config.json", "-tag=role=web", "-tag=rack=1"])
+        .start();
+    until("the first output is written", || agent.read("written") == "web");
+
+    agent.cli(&["tags", "-set", "rack=2"]).success();
+    until("the change is rendered", || agent.read("rack") == "2");
+    agent.cli(&["tags", "-set", "role=db"]).success();
+
+    until("the new output is written", || {
+        agent.read("written").ends_with("db")
+    });
+    assert_eq!(agent.read("written"), "webdb");
+}
+
+#[test]
+#[ignore = "root"]
+fn an_export_is_written_into_a_character_device_and_refused_for_a_disk_or_pipe() {
     let mut agent = AgentBuilder::new(Kind::Fyrd, "a")
         .arg("-snapshot=snapshot")
         .start();
@@ -66,6 +95,7 @@ fn an_export_is_written_into_a_character_device_and_refused_for_a_disk() {
         (NULL, 0, "Snapshot written to"),
         (FULL, 1, "no space left on device"),
         (DISK, 1, "it is a device; use a regular file"),
+        (PIPE, 1, "it is a pipe or socket"),
     ] {
         let directory = device_directory();
         let output = format!("-output={}", create_device(directory.path(), "device", kind));
