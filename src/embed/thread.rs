@@ -150,7 +150,7 @@ impl RunningAgent {
             ..NodeConfig::new(&settings.name, bind, profile, seed)
         };
 
-        let snapshot = PendingSnapshot::prepare(settings.snapshot.as_deref(), &node)?;
+        let mut snapshot = PendingSnapshot::prepare(settings.snapshot.as_deref(), &node)?;
         let expects_peers = !settings.join.is_empty() || snapshot.has_members_to_rejoin();
         let mut config = DriverConfig {
             link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise)),
@@ -167,9 +167,11 @@ impl RunningAgent {
             } else {
                 MissingAddressPolicy::Fail
             };
-            config
-                .set_dynamic_address((bind, None), advertise, policy)
-                .map_err(setting_error("bind"))?;
+            let mut chosen = config.set_dynamic_address((bind, None), advertise, policy);
+            if chosen.is_err() && snapshot.find_members_in_store(&config.node)? {
+                chosen = config.set_dynamic_address((bind, None), advertise, MissingAddressPolicy::Wait);
+            }
+            chosen.map_err(setting_error("bind"))?;
             config.nat_mode = NatMode::Auto;
         } else {
             config

@@ -155,9 +155,10 @@ fn a_socket_can_be_in_the_snapshots_directory_from_the_first_start() {
 #[ignore = "namespaces"]
 fn a_host_without_an_address_starts_with_a_complete_empty_or_cut_log() {
     type Damage = fn(&mut Vec<u8>, usize);
-    let cases: [Damage; 4] = [
+    let cases: [Damage; 5] = [
         |_, _| {},
         |log, _| log.clear(),
+        |log, before_join| log.truncate(before_join),
         |log, before_join| log.truncate(before_join + 5),
         |log, before_join| {
             let name = log[before_join..].windows(4).position(|bytes| bytes == b"peer");
@@ -183,5 +184,30 @@ fn a_host_without_an_address_starts_with_a_complete_empty_or_cut_log() {
 
         agent.restart();
         agent.wait_for_log("This host has no IP address yet");
+    });
+}
+
+#[test]
+#[ignore = "namespaces"]
+fn a_start_that_fails_without_an_address_keeps_the_name_and_the_leave_in_the_snapshot() {
+    run_in_parallel(&[("localhost", false), ("a", true)], |&(name, has_left)| {
+        let network = RoutedNetwork::new(1).unwrap();
+        let mut agent = builder("a")
+            .host("0.0.0.0")
+            .launcher(&network.launcher(0))
+            .start();
+        if has_left {
+            leave(&mut agent);
+        } else {
+            agent.signal("TERM");
+            agent.wait_for_exit();
+        }
+        let state = Tree::read(&agent.file("state"));
+        network.renumber(0, None);
+
+        agent.rename(name);
+        let exit = agent.try_restart().expect_err("there is no address");
+        assert!(exit.output.contains("No private IP address found"), "{exit:?}");
+        state.assert_unchanged();
     });
 }

@@ -52,6 +52,21 @@ impl PendingSnapshot {
         }
     }
 
+    /// True if the store has members that the log lacks, as after a crash between the two writes. This may open the
+    /// snapshot, so call it only if the start would otherwise fail for lack of an address.
+    ///
+    /// # Errors
+    /// Like [`Restored::open`].
+    pub fn find_members_in_store(&mut self, node: &NodeConfig) -> Result<bool, OpenError> {
+        match &self.0 {
+            Stage::Unopened { path, preview } if preview.may_lack_members => {
+                self.0 = Stage::Open(Box::new(Restored::open(Some(path), node)?));
+                Ok(self.has_members_to_rejoin())
+            }
+            _ => Ok(false),
+        }
+    }
+
     /// Opens the snapshot, unless it is open already. Call this once all sockets are open.
     ///
     /// # Errors
@@ -71,6 +86,8 @@ pub struct Preview {
     pub has_members_to_rejoin: bool,
     /// True if the prediction comes from Serf's file or from a complete log.
     is_complete: bool,
+    /// True if the log has no live members, and opening the snapshot loses nothing: it is this node's, and records no leave.
+    may_lack_members: bool,
 }
 
 impl Preview {
@@ -94,6 +111,7 @@ impl Preview {
         Some(Preview {
             has_members_to_rejoin: has_live_members(&text.memory),
             is_complete: true,
+            may_lack_members: false,
         })
     }
 
@@ -101,11 +119,12 @@ impl Preview {
         let log = log::read(path).ok()?;
         let image = log.image?;
         let (persisted, _) = image.persisted_state(clock::to_unix(clock::now()));
+        let is_own = image.owner.node == node.name;
+        let has_members = has_live_members(&persisted);
         Some(Preview {
-            has_members_to_rejoin: image.owner.node == node.name
-                && (node.rejoin_after_leave || !image.left)
-                && has_live_members(&persisted),
+            has_members_to_rejoin: is_own && has_members && (node.rejoin_after_leave || !image.left),
             is_complete: image.is_intact && !log.is_truncated,
+            may_lack_members: is_own && !has_members && !image.left,
         })
     }
 }

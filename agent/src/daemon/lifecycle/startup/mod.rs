@@ -28,7 +28,7 @@ use crate::daemon::servers::admin_socket;
 use crate::daemon::servers::dns::DnsListener;
 use crate::daemon::servers::http::HttpListener;
 use crate::daemon::setup::Setup;
-use crate::daemon::setup::own_address::AddressWaiter;
+use crate::daemon::setup::own_address::{self, AddressWaiter};
 use crate::daemon::status::silent_sites;
 use crate::daemon::{Agent, telemetry};
 use crate::events::directory::HandlerDirectory;
@@ -106,15 +106,23 @@ async fn open_components(
         () = signals.wait_for_stop(|| reload.request()) => return Ok(None),
     }
 
-    let snapshot =
+    let mut snapshot =
         PendingSnapshot::prepare(setup.snapshot.as_deref(), setup.node()).map_err(snapshot_error)?;
     let Some(checks) = first_checks::start(setup, signals, || reload.request()).await? else {
         return Ok(None);
     };
 
-    let sockets = open_gossip_sockets(setup, snapshot.has_members_to_rejoin())
-        .await
-        .map_err(node_error)?;
+    // The address to announce is chosen first, so that no socket is opened if there is none.
+    let mut bind = own_address::choose(setup, snapshot.has_members_to_rejoin());
+    if bind.is_err()
+        && snapshot
+            .find_members_in_store(setup.node())
+            .map_err(snapshot_error)?
+    {
+        bind = own_address::choose(setup, true);
+    }
+    let bind = bind.map_err(node_error)?;
+    let sockets = open_gossip_sockets(setup, bind).await.map_err(node_error)?;
 
     let node = setup.node();
     let discovery = setup.mdns.as_ref();

@@ -2,6 +2,7 @@
 //!
 //! See [`crate::daemon`] for the terms *node*, *driver*, *gateway* and *guest*.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::task::spawn_local;
@@ -9,7 +10,7 @@ use tracing::{info, warn};
 
 use crate::daemon::config::options::NO_GATEWAY;
 use crate::daemon::discovery::seeds::resolve_seed;
-use crate::daemon::setup::{Setup, own_address};
+use crate::daemon::setup::Setup;
 use fyrd_core::endpoint::NatMode;
 use fyrd_core::node::Input;
 use fyrd_core::serf::MemberStatus;
@@ -29,12 +30,7 @@ const GATEWAY_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 const GATEWAY_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the gossip sockets, and completes and checks the node's configuration. This changes no file.
-pub(super) async fn open_gossip_sockets(
-    setup: &mut Setup,
-    snapshot_has_members: bool,
-) -> Result<Sockets, Problem> {
-    // The address to announce is chosen first, so that no socket is opened if there is none.
-    let bind = own_address::choose(setup, snapshot_has_members)?;
+pub(super) async fn open_gossip_sockets(setup: &mut Setup, bind: SocketAddr) -> Result<Sockets, Problem> {
     let config = &mut setup.driver;
     let sockets = Sockets::open(bind)
         .await
