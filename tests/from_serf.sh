@@ -188,6 +188,13 @@ what_cannot_be_carried_over_changes_nothing() {
     is_refused 'the flags'
     serf_has '' "-tag -encrypt=$KEY"
     is_refused 'has no value'
+    serf_has '' "'-tag=role=web -encrypt=$KEY'"
+    is_refused 'the value of -tag contains -encrypt'
+    serf_has "\"encrypt_key\": \"$KEY\"" "'-tag=role=web -encrypt=$KEY'"
+    from_serf 0 -check
+    says 'This can expose its key'
+    serf_has '' "-config-file=$KEY"
+    is_refused '<hidden key>'
     serf_has '' '' ExecStart= "ExecStart=/bin/sh -c 'serf agent -encrypt=$KEY'"
     is_refused wrapper
     printf '#!/bin/sh\nexec serf "$@" -encrypt=%s\n' "$KEY" | install /dev/stdin /opt/wrapper

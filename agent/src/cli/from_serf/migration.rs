@@ -40,6 +40,7 @@ pub fn migrate(
         return Err("run it as root".into());
     }
     let source = Source::read(unit, directory)?;
+    check_embedded_settings(terminal, &source.options)?;
     let service = Unit::load("fyrd")?.ok_or("there is no fyrd.service; install the package first")?;
     let user = User::from_name("fyrd")
         .ok()
@@ -86,6 +87,23 @@ pub fn migrate(
         let moved = staging::commit(&[state, etc])?;
         let ready = "Ready: systemctl enable --now fyrd".to_owned();
         terminal.line([copied, moved, vec![findings, ready]].concat().join("\n"));
+    }
+    Ok(())
+}
+
+/// Reports key settings inside other values. The service could not, because flags become a config file.
+fn check_embedded_settings(terminal: &mut Terminal<'_>, options: &Options) -> Result<(), Problem> {
+    for setting in &options.embedded_settings {
+        let warning = if options.has_key() {
+            setting.warning_with_key()
+        } else if let Some(reason) = setting.error_without_key() {
+            return Err(reason.into());
+        } else {
+            setting.warning_without_key()
+        };
+        if let Some(warning) = warning {
+            terminal.help(&format!("{warning}\n"));
+        }
     }
     Ok(())
 }

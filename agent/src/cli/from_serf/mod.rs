@@ -20,6 +20,7 @@ use clap::Command;
 
 use super::help::Page;
 use super::{FAILED, Failure, Terminal, flags, usage};
+use crate::hidden_keys::hide_keys;
 #[cfg(target_os = "linux")]
 use migration::migrate;
 
@@ -71,7 +72,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let directory = flags.words().first();
     migrate(terminal, unit, directory, flags.is_set("check")).map_err(|problem| {
         let causes: String = problem.causes().iter().map(|line| format!("{line}\n")).collect();
-        terminal.help(&format!("from-serf: {problem}\n{causes}"));
+        terminal.help(&hide_keys(&format!("from-serf: {problem}\n{causes}")));
         Failure::Exit(FAILED)
     })
 }

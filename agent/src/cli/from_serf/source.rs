@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::unit::{self, OTHER_SUPERVISORS, Unit};
 use crate::cli::agent;
-use crate::cli::flags::{self, FlagError, mistyped_keys};
+use crate::cli::flags::{self, FlagError, joined, mistyped_keys};
 use crate::daemon::config::files;
 use crate::daemon::config::options::Options;
 use crate::go;
@@ -115,10 +115,12 @@ impl CommandLine {
             _ => format!("{about}: one is invalid; 'fyrd validate' with the same flags names it"),
         })?;
 
+        let mut options = agent::options(&flags).map_err(|problem| problem.about(about))?;
+        options.embedded_settings = joined::embedded_settings(&words);
         let variables = unit.variables();
         Ok(CommandLine {
             paths: agent::paths(&flags, |name| variables.get(name).cloned()),
-            flags: agent::options(&flags).map_err(|problem| problem.about(about))?,
+            flags: options,
             has_ignored_args: !flags.words().is_empty(),
         })
     }
