@@ -38,6 +38,14 @@ pub fn hide_keys_in(problem: Problem) -> Problem {
     }
 }
 
+/// True if the text begins with a valid key that is unlikely to be a path or a name. Anything may follow the key.
+pub fn starts_with_key(text: &str) -> bool {
+    let base64 = text.strip_prefix(CIPHER_PREFIX).unwrap_or(text);
+    BASE64_WORD
+        .captures(base64)
+        .is_some_and(|word| base64.starts_with(&word[0]) && is_key(&word) && Key::parse(&word[0]).is_ok())
+}
+
 /// Paths and names can be valid base64, too. But they have no padding, and few capitals or few small letters.
 fn is_key(word: &Captures<'_>) -> bool {
     let symbols = &word["symbols"];
@@ -58,6 +66,7 @@ static BASE64_WORD: LazyLock<Regex> = LazyLock::new(|| {
 });
 
 const PLACEHOLDER: &str = "<hidden key>";
+const CIPHER_PREFIX: &str = "chacha20poly1305:";
 
 /// The lengths of keys in base64, without padding.
 const SYMBOLS_OF_16_BYTES: usize = 22;

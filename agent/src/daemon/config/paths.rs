@@ -47,8 +47,8 @@ pub fn path_as_key_warning(options: &Options) -> Option<&'static str> {
     let looks_like_path = text.contains('/') && !text.contains(char::is_uppercase) && !text.contains('=');
     (looks_like_path && parse_key(&options.encrypt_key).is_ok()).then_some(
         "Warning: -encrypt (encrypt_key) looks like a path, but that text itself is the key, so it is easy to guess. \
-         Run 'fyrd keys rotate' on one host. Then, on each host, run 'fyrd keys export -out=FILE', and replace the \
-         setting with -encrypt-file=FILE (encrypt_key_file)",
+         Run 'fyrd keys rotate' on one host. Then, on each host, run 'fyrd keys export -out=FILE', make that file readable \
+         for the agent's user, and replace the setting with -encrypt-file=FILE (encrypt_key_file)",
     )
 }
 

@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use fyrd_keys::Key;
 
 use super::{ENCRYPTION_KEY_OPTIONS, Entry, OptionKind, TABLE};
+use crate::hidden_keys::starts_with_key;
 use crate::look_alike::{is_look_alike, strip_dashes};
 use crate::templates;
 
@@ -59,6 +60,7 @@ impl EmbeddedSetting {
                 && let Some(setting) = EmbeddedSetting::in_tag(source, name, value)
             {
                 found.push(setting);
+                words.extend(split_words(value, false));
             } else {
                 words.extend(split_words(value, has_command(entry, value)));
             }
@@ -85,7 +87,7 @@ impl EmbeddedSetting {
             .map(|(entry, _)| *entry)
             .find(|entry| has_name(entry, name))?;
         let value = split_words(value, false).next()?;
-        let kind = kind_of(entry, Some(value.text), false)?;
+        let kind = kind_of(entry, Some(value.text), Context::BareName)?;
         (kind != Kind::Config).then(|| EmbeddedSetting {
             place: Place::Tag(source.to_owned()),
             name: name.to_owned(),
@@ -212,8 +214,12 @@ fn as_variable(entry: &Entry, variable: &str, word: &Word<'_>, next: Option<&str
     let attached = word.text.split_once(variable)?.1.strip_prefix('=')?;
     let value = attached_or_next(attached, next)?;
     // No other program has a variable of this name, so a command is no exception.
-    let is_excused = word.is_in_command && matches!(entry.kind, OptionKind::Source);
-    Some((variable.to_owned(), kind_of(entry, Some(value), is_excused)?))
+    let context = if word.is_in_command && matches!(entry.kind, OptionKind::Source) {
+        Context::Command
+    } else {
+        Context::Setting
+    };
+    Some((variable.to_owned(), kind_of(entry, Some(value), context)?))
 }
 
 /// The name and kind of the setting, if the whole word is the option's flag, or assigns a key option without a dash.
@@ -226,7 +232,14 @@ fn as_flag(entry: &Entry, word: &Word<'_>, next: Option<&str>) -> Option<(String
     }
 
     let value = attached_or_next(attached, next);
-    let kind = kind_of(entry, value, word.is_in_command)?;
+    let context = if word.is_in_command {
+        Context::Command
+    } else if flag.is_some() {
+        Context::Setting
+    } else {
+        Context::BareName
+    };
+    let kind = kind_of(entry, value, context)?;
     if flag.is_some() {
         return Some((format!("-{name}"), kind));
     }
@@ -242,10 +255,27 @@ fn has_name(entry: &Entry, name: &str) -> bool {
     !name.is_empty() && (name == entry.flag || name == entry.key)
 }
 
+/// How an option's name appears, which tells how likely it is meant for the agent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Context {
+    /// As a flag or a variable.
+    Setting,
+    /// Without a dash, or as the name of a tag.
+    BareName,
+    /// In a command, whose program may have such a flag itself.
+    Command,
+}
+
 /// What the option would provide with this value. `None` if the text is more likely something else.
-fn kind_of(entry: &Entry, value: Option<&str>, is_in_command: bool) -> Option<Kind> {
+fn kind_of(entry: &Entry, value: Option<&str>, context: Context) -> Option<Kind> {
+    let is_in_command = context == Context::Command;
     match entry.kind {
-        OptionKind::Secret(_) => Key::parse(value?).is_ok().then_some(Kind::Key),
+        OptionKind::Secret(_) => {
+            let value = value?;
+            // Any path or phrase of the right length is a valid key, as in `gpg --encrypt /var/backups/fyrd/dump`.
+            let is_key = starts_with_key(value) || context == Context::Setting && Key::parse(value).is_ok();
+            is_key.then_some(Kind::Key)
+        }
         OptionKind::Source if is_in_command => None,
         OptionKind::Source => Some(Kind::Config),
         _ if is_in_command => Some(Kind::KeyFileInCommand),
@@ -307,6 +337,9 @@ mod tests {
             "a -encrypt_key @",
             "a FYRD_ENCRYPT_KEY='@'",
             "aFYRD_ENCRYPT_KEY=@",
+            "aFYRD_ENCRYPT_KEY=@FYRD_NODE=b",
+            "a -encrypt=@\\",
+            "a -encrypt=@;",
             "a -encrypt=chacha20poly1305:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=",
         ] {
             assert_eq!(kinds("node", value), [Kind::Key], "{value}");
@@ -326,6 +359,8 @@ mod tests {
             "letsencrypt=@",
             "user:encrypt=@",
             "a -encrypted=@",
+            "a -encrypt=b:@",
+            "a -encrypt=AAAAAAAAAAAAAAAAAAAAAAAAAA==",
             "a --keyring-file-data=b",
             "a keyring_file b",
             "a keyring_file=",
@@ -334,6 +369,22 @@ mod tests {
         ] {
             assert_eq!(kinds("node", value), [], "{value}");
         }
+    }
+
+    #[test]
+    fn a_path_or_phrase_that_is_a_valid_key_counts_only_after_the_agents_own_flag() {
+        assert_eq!(kinds("event-handler", "gpg --encrypt /var/backups/fyrd/dump"), []);
+        assert_eq!(kinds("tag", "encrypt=at-rest-and-in-transit"), []);
+        assert_eq!(kinds("tag", "features=tls,encrypt=at-rest-and-in-transit"), []);
+        assert_eq!(kinds("tag", "a=b -encrypt=/run/secrets/gossipkey"), [Kind::Key]);
+    }
+
+    #[test]
+    fn the_value_of_a_tag_with_the_name_of_a_key_option_is_searched_too() {
+        assert_eq!(
+            kinds("tag", "keyring_file=a -encrypt=@"),
+            [Kind::KeyFile, Kind::Key]
+        );
     }
 
     #[test]
