@@ -229,6 +229,7 @@ a_wrong_snapshot_path_changes_nothing() {
     for path in /missing /var/lib/serf; do
         is_refused "Pass the unit's snapshot" restore-binary serf $path
     done
+    is_refused 'is a backup' restore-binary serf /var/lib/serf/snap.serf-imported
     migrate-serf restore-binary serf /var/lib/serf/snap
     runs go
 }
@@ -268,6 +269,10 @@ newer_files_of_serf_are_kept() {
     key=$(serf keygen)
     serf keys -install="$key"
     keeps_serf_running
+    # Up to 0.1.22, a start that fails at Serf's port writes the snapshot.
+    touch -d '1 minute' /var/lib/fyrd/snapshot/owner
+    keeps_serf_running
+    touch /var/lib/fyrd/snapshot/owner
 
     # Each of the files is enough.
     for file in snap ring tags; do
@@ -294,6 +299,18 @@ a_copy_that_failed_halfway_is_repeated() {
     umount /var/lib/serf/tags
     migrate-serf restore-service
     serf members -tag role=last | grep alpha
+}
+
+a_damaged_snapshot_does_not_prevent_a_rollback() {
+    rejoins switch-service fyrd
+    systemctl disable --now fyrd
+    echo damaged | tee /var/lib/fyrd/snapshot/{essence-1,gen-000001/db}
+    fails_with 'move /var/lib/fyrd/snapshot away' restore-service
+    mv /var/lib/fyrd/snapshot /root/damaged
+    systemctl enable fyrd
+    migrate-serf restore-service
+    runs go
+    serf members -status=alive | grep gamma
 }
 
 a_second_rollback_does_not_restart_a_serf_without_files() {

@@ -182,6 +182,7 @@ fn a_rollback_uses_the_newest_state_and_the_right_snapshot() {
         "the_state_of_a_disabled_agent_is_copied_back",
         "newer_files_of_serf_are_kept",
         "a_copy_that_failed_halfway_is_repeated",
+        "a_damaged_snapshot_does_not_prevent_a_rollback",
         "a_second_rollback_does_not_restart_a_serf_without_files",
     ] {
         run_shell_test(&hosts, case);
