@@ -24,6 +24,8 @@ impl Repositories {
         let mut shell = tool("sh");
         shell.args(["-ec", script]).current_dir(self.0.path());
         shell.env("GIT_CONFIG_GLOBAL", "/dev/null");
+        // Otherwise git refuses a submodule on the same file system.
+        shell.env("GIT_ALLOW_PROTOCOL", "file");
         for who in ["AUTHOR", "COMMITTER"] {
             shell.env(format!("GIT_{who}_NAME"), "test");
             shell.env(format!("GIT_{who}_EMAIL"), "test@example.org");
@@ -70,6 +72,8 @@ fn a_version_is_a_tag_or_else_a_branch_of_the_origin_or_else_a_commit() {
     let site = Repositories::new();
     site.commit("second", "git branch v1");
     site.assert_deploys("main", "second");
+    site.assert_deploys("refs/heads/main", "second");
+    site.assert_fails("heads/main", "no tag, branch or commit");
     site.assert_deploys("v1", "v1");
     let commit = site.run("git -C origin rev-parse --short HEAD").success();
     site.assert_deploys(commit.trim(), "second");
@@ -142,4 +146,36 @@ fn untracked_touched_and_restructured_files_do_not_fail_a_deploy() {
     site.assert_deploys("v2", "v2");
     site.assert_deploys("v1", "v1");
     site.run("grep mine site/upload").success();
+}
+
+#[test]
+#[ignore = "tools"]
+fn line_endings_and_modes_do_not_fail_a_deploy() {
+    let site = Repositories::new();
+    site.run(r"printf 'a\r\n' >origin/run.bat; chmod +x site/sub/kept")
+        .success();
+    let add_attribute = "echo '*.bat text' >.gitattributes; git add .gitattributes; git commit -qm text";
+    site.commit(
+        "v2",
+        &format!("touch -t 200001010000 run.bat; git add -A; {add_attribute}"),
+    );
+    site.assert_deploys("main", "v2");
+
+    site.run("touch site/run.bat").success();
+    site.assert_deploys("main", "v2");
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_submodule_is_deployed_at_the_commit_that_the_version_names() {
+    let site = Repositories::new();
+    site.run("git clone -q origin library; cd origin; git submodule -q add ../library")
+        .success();
+    site.commit("v2", "cd ../site; git pull -q; git submodule -q update --init");
+    site.run("cd library; echo new >page; git commit -qam new; git -C ../origin/library pull -q")
+        .success();
+    site.commit("v3", "git tag v3");
+
+    site.assert_deploys("v3", "v3");
+    site.run("grep new site/library/page").success();
 }
