@@ -190,7 +190,9 @@ fn handlers_run_on_a_frozen_disk_and_their_tmpdir_comes_back() {
 
 #[test]
 fn an_unreadable_drain_is_reported_and_does_not_fail_the_start() {
-    let builder = AgentBuilder::new(Kind::Fyrd, "a").arg("-snapshot=state");
+    let builder = AgentBuilder::new(Kind::Fyrd, "a")
+        .arg("-snapshot=state")
+        .with_file("state/essence-1", "");
     // Not even root can read a directory as a file.
     let agent = builder.with_file("state/drain/file", "").start();
     let output = agent.cli(&["drain", "-off"]);
