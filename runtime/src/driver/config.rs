@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use fyrd_keys::Keyring;
+use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::LinkScope;
 use crate::address::{self, NO_PRIVATE_ADDRESS, local::Scope};
@@ -175,7 +176,13 @@ impl DriverConfig {
 
     /// Validates the configuration like [`Driver::new`](super::Driver::new), without a socket or the snapshot.
     pub fn check(&self) -> Result<(), Problem> {
-        self.new_endpoint(PersistedState::default(), None).map(drop)
+        // A new node logs its own join, and this one never runs.
+        let checked = with_default(NoSubscriber::new(), || {
+            self.new_endpoint(PersistedState::default(), None).map(drop)
+        });
+        // Otherwise tracing keeps the level filter that it has computed with that subscriber.
+        tracing::callsite::rebuild_interest_cache();
+        checked
     }
 
     /// Creates the state that tracks whether the node has reached another member. Call this before

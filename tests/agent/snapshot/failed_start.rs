@@ -121,6 +121,13 @@ fn a_failed_start_of_the_library_changes_no_byte_of_the_snapshot_or_host_key() {
 }
 
 #[test]
+fn the_early_check_of_the_settings_logs_no_join() {
+    let agent = builder("a").start();
+    agent.wait_for_log("Received event: member-join");
+    assert_eq!(agent.log_count("EventMemberJoin: a"), 1);
+}
+
+#[test]
 fn a_second_agent_names_the_first_even_if_it_has_the_same_port() {
     let first = builder("a").start();
     let second = AgentBuilder::new(Kind::Fyrd, "b")
