@@ -12,7 +12,7 @@
 #
 # Build the image, and load it onto the nodes, or push it to your registry and change `image` below:
 #
-#     docker build -f dist/Containerfile -t fyrd:0.1.23 .
+#     docker build -f dist/Containerfile -t fyrd:0.1.24 .
 apiVersion: v1
 kind: Service
 metadata:
@@ -53,7 +53,7 @@ spec:
         fsGroup: 999
       containers:
         - name: fyrd
-          image: fyrd:0.1.23
+          image: fyrd:0.1.24
           env:
             - name: FYRD_NODE
               valueFrom:
