@@ -60,6 +60,7 @@ pub use hold::HELD_OUTPUT;
 pub use input::{Input, StoreStatus};
 pub use preformed::PreformedCluster;
 pub use sites::Site;
+pub(crate) use start::validate_config;
 
 // The released names.
 #[doc(hidden)]

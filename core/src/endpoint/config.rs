@@ -12,7 +12,7 @@ use std::time::Duration;
 use fyrd_keys::Keyring;
 
 use crate::envelope::{EncryptionStep, Envelope};
-use crate::node::{GatewayLimits, Input, LocalAddress, Node, NodeConfig, SiteSettings};
+use crate::node::{GatewayLimits, Input, LocalAddress, Node, NodeConfig, SiteSettings, validate_config};
 use crate::serf::LastRun;
 use crate::swim::members::pool::FactsPool;
 use crate::time::Time;
@@ -208,6 +208,17 @@ impl Config {
         self
     }
 
+    /// Validates the settings without creating a node, which would log its own join.
+    ///
+    /// # Errors
+    /// The same as those of [`Endpoint::new`](super::Endpoint::new).
+    #[doc(hidden)]
+    pub fn check(mut self) -> Result<(), ConfigError> {
+        self.take_envelope()?;
+        validate_config(&self.node).map_err(ConfigError::Node)?;
+        Ok(())
+    }
+
     pub(super) fn manages_keys(&self) -> bool {
         self.manages_keys
     }
@@ -217,23 +228,11 @@ impl Config {
     }
 
     /// Creates the node, and the envelope that labels and encrypts its packets. Also returns the TCP timeout.
-    pub(super) fn build(self, now: Time) -> Result<(Node, Envelope, Duration), ConfigError> {
-        if self.label.len() > LABEL_MAX {
-            return Err(ConfigError::LabelTooLong(self.label.len()));
-        }
-
-        let envelope = Envelope::new(self.keyring, self.label, self.node.compress);
-        let mut envelope = envelope.with_replay_window(self.replay_window);
-        envelope.set_step(self.encryption_step);
-
-        let config = NodeConfig {
-            seal_overhead: envelope.seal_overhead(),
-            label_overhead: envelope.label_overhead(),
-            ..self.node
-        };
-        let stream_timeout = config.profile.tcp_timeout;
+    pub(super) fn build(mut self, now: Time) -> Result<(Node, Envelope, Duration), ConfigError> {
+        let envelope = self.take_envelope()?;
+        let stream_timeout = self.node.profile.tcp_timeout;
         let mut node =
-            Node::sharing(config, now, self.pool.unwrap_or_default()).map_err(ConfigError::Node)?;
+            Node::sharing(self.node, now, self.pool.unwrap_or_default()).map_err(ConfigError::Node)?;
         // `NodeConfig` cannot gain fields, so the node takes these settings as its first inputs.
         node.set_last_run(now, self.last_run);
         if let Some(bound) = self.bind_address {
@@ -260,5 +259,21 @@ impl Config {
             Addresses::Local(list) => node.handle_addresses(now, list, envelope.enforced_keyring().is_some()),
         }
         Ok((node, envelope, stream_timeout))
+    }
+
+    /// Moves the keyring and the label into an envelope, and records its overhead in the node's settings.
+    fn take_envelope(&mut self) -> Result<Envelope, ConfigError> {
+        if self.label.len() > LABEL_MAX {
+            return Err(ConfigError::LabelTooLong(self.label.len()));
+        }
+
+        let label = std::mem::take(&mut self.label);
+        let envelope = Envelope::new(self.keyring.take(), label, self.node.compress);
+        let mut envelope = envelope.with_replay_window(self.replay_window);
+        envelope.set_step(self.encryption_step);
+
+        self.node.seal_overhead = envelope.seal_overhead();
+        self.node.label_overhead = envelope.label_overhead();
+        Ok(envelope)
     }
 }

@@ -123,7 +123,7 @@ fn departed_swim_record(member: &MemberRecord) -> Option<swim::members::Record> 
 
 /// Rejects settings that would fail later or on other members. Returns what this node will announce about
 /// itself.
-fn validate_config(config: &NodeConfig) -> Result<Facts, String> {
+pub(crate) fn validate_config(config: &NodeConfig) -> Result<Facts, String> {
     limits::check_name(&config.name)?;
     limits::check_protocol(config.protocol.into())?;
     limits::check_user_event_size(config.user_event_size_limit)?;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use fyrd_keys::Keyring;
-use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::LinkScope;
 use crate::address::{self, NO_PRIVATE_ADDRESS, local::Scope};
@@ -176,13 +175,8 @@ impl DriverConfig {
 
     /// Validates the configuration like [`Driver::new`](super::Driver::new), without a socket or the snapshot.
     pub fn check(&self) -> Result<(), Problem> {
-        // A new node logs its own join, and this one never runs.
-        let checked = with_default(NoSubscriber::new(), || {
-            self.new_endpoint(PersistedState::default(), None).map(drop)
-        });
-        // Otherwise tracing keeps the level filter that it has computed with that subscriber.
-        tracing::callsite::rebuild_interest_cache();
-        checked
+        let config = self.endpoint_config(PersistedState::default(), None);
+        config.check().map_err(|error| error.to_string().into())
     }
 
     /// Creates the state that tracks whether the node has reached another member. Call this before
@@ -203,12 +197,12 @@ impl DriverConfig {
     /// sockets.
     pub(super) fn create_endpoint(&mut self, bound: SocketAddr) -> Result<Endpoint, Problem> {
         let memory = std::mem::take(&mut self.restored.memory);
-        let endpoint = self.new_endpoint(memory, Some(bound));
+        let config = self.endpoint_config(memory, Some(bound));
         self.keyring = None;
-        endpoint
+        Endpoint::new(config, clock::now()).map_err(|error| error.to_string().into())
     }
 
-    fn new_endpoint(&self, memory: PersistedState, bound: Option<SocketAddr>) -> Result<Endpoint, Problem> {
+    fn endpoint_config(&self, memory: PersistedState, bound: Option<SocketAddr>) -> Config {
         let node = NodeConfig {
             memory,
             left: self.restored.left,
@@ -244,6 +238,6 @@ impl DriverConfig {
         if let Some((addr, tag)) = self.site_local_address.clone() {
             config = config.with_inside_address(addr, tag);
         }
-        Endpoint::new(config, clock::now()).map_err(|error| error.to_string().into())
+        config
     }
 }
