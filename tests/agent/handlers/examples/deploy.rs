@@ -24,6 +24,7 @@ impl Repositories {
         let mut shell = tool("sh");
         shell.args(["-ec", script]).current_dir(self.0.path());
         shell.env("GIT_CONFIG_GLOBAL", "/dev/null");
+        shell.env("LC_ALL", "C.UTF-8");
         // Otherwise git refuses a submodule on the same file system.
         shell.env("GIT_ALLOW_PROTOCOL", "file");
         for who in ["AUTHOR", "COMMITTER"] {
@@ -39,7 +40,12 @@ impl Repositories {
         self.run(&script).success();
     }
 
+    /// Deploys as `fyrd handlers run` does, which passes the Lamport time 0.
     fn deploy(&self, version: &str) -> CommandOutput {
+        self.deploy_at(0, version)
+    }
+
+    fn deploy_at(&self, ltime: u64, version: &str) -> CommandOutput {
         // Root could otherwise write to any directory.
         let launcher = if is_root() {
             "setpriv --bounding-set=-dac_override --inh-caps=-all"
@@ -47,8 +53,22 @@ impl Repositories {
             ""
         };
         self.run(&format!(
-            "echo {version} | SITE=site {launcher} '{EXAMPLES}/deploy'"
+            "echo {version} | PATH=$PWD/bin:$PATH SITE=site SERF_USER_LTIME={ltime} {launcher} '{EXAMPLES}/deploy'"
         ))
+    }
+
+    /// Puts a script in place of a program that the handler runs. The script finds that program in `$real`.
+    fn wrap(&self, program: &str, script: &str) {
+        let real = self.run(&format!("mkdir -p bin; command -v {program}")).success();
+        self.install(&format!("bin/{program}"), &format!("real={real}\n{script}"));
+    }
+
+    fn install(&self, path: &str, script: &str) {
+        // A file that this process has open for writing is busy while another test forks.
+        self.run(&format!(
+            "cat >{path} <<'END'\n#!/bin/sh\n{script}\nEND\nchmod +x {path}"
+        ))
+        .success();
     }
 
     #[track_caller]
@@ -131,6 +151,57 @@ fn an_edit_of_a_tracked_file_fails_the_deploy_and_is_kept() {
         site.assert_fails("v2", "git reset --hard");
         site.run(&format!("grep edited site/{file}")).success();
     }
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_difference_fails_the_deploy_even_if_the_diff_exits_with_0() {
+    let site = Repositories::new();
+    // The behaviour of git before 2.43.
+    site.wrap(
+        "git",
+        r#""$real" "$@" || case " $* " in *' diff '*) ;; *) exit 1 ;; esac"#,
+    );
+    site.assert_deploys("v1", "v1");
+
+    site.run("echo edited >site/sub/kept").success();
+    site.assert_fails("v1", "sub/kept");
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_diff_that_fails_without_output_fails_the_deploy() {
+    let site = Repositories::new();
+    site.wrap(
+        "git",
+        r#"case " $* " in *' diff '*) exit 128 ;; esac; exec "$real" "$@""#,
+    );
+    site.assert_fails("v1", "not fully deployed");
+}
+
+#[test]
+#[ignore = "tools"]
+fn hooks_keep_the_locale_of_the_agent() {
+    let site = Repositories::new();
+    site.install("site/.git/hooks/post-checkout", r#"echo "$LC_ALL" >../locale"#);
+    site.assert_deploys("v1", "v1");
+    assert_eq!(site.run("cat locale").success(), "C.UTF-8\n");
+}
+
+/// Hosts with different locales must agree on the last version. A minimal system has no locale with another order, so
+/// this test records the variable.
+#[test]
+#[ignore = "tools"]
+fn versions_and_file_names_are_compared_in_the_c_locale() {
+    let site = Repositories::new();
+    for program in ["sort", "uniq"] {
+        site.wrap(
+            program,
+            r#"echo "${0##*/} $LC_ALL" >>../locales; exec "$real" "$@""#,
+        );
+    }
+    assert_eq!(site.deploy_at(7, "v1").success(), "deployed v1\n");
+    assert_eq!(site.run("sort locales").success(), "sort C\nsort C\nuniq C\n");
 }
 
 #[test]
