@@ -24,7 +24,7 @@ fn start(builder: AgentBuilder) -> Agent {
     let agent = builder.start();
     let port = agent.rpc_port();
     let handler = format!(
-        "export PATH=\"$PWD/bin:$PATH\" SERF_RPC_ADDR=127.0.0.1:{port} CALM=1 PATIENCE=2
+        "export PATH=\"$PWD/bin:$PATH\" SERF_RPC_ADDR=127.0.0.1:{port} CALM=1 PATIENCE=3
         '{EXAMPLES}/rolling-restart' >>output 2>&1
         echo $? >>codes"
     );
@@ -109,6 +109,32 @@ fn an_unready_host_ends_the_rolling_restart_even_if_its_name_looks_like_a_patter
     let checks = r#"{"checks": [{"name": "web", "command": "false"}]}"#;
     let builder = web_host("a+b").with_file("checks.json", checks);
     let hosts = [start(builder.arg("-config-file=checks.json"))];
+    roll(&hosts);
+    assert!(hosts[0].read("output").ends_with("it does not become ready\n"));
+    assert_eq!(drain_tag(&hosts[0]).as_deref(), Some("restart of web"));
+}
+
+/// Starts a host whose agent fails this many of the first readiness polls. The file `polls` gets a line for each poll.
+fn start_with_absent_agent(failed_polls: u32) -> Agent {
+    let host = start(web_host("a"));
+    let hook = format!(
+        "case $* in *-tag=unready*) echo poll >>polls; [ $(wc -l <polls) -gt {failed_polls} ] || exit 1 ;; esac"
+    );
+    host.write("fyrd-hook", &hook);
+    host
+}
+
+#[test]
+fn a_rolling_restart_waits_for_an_agent_that_is_briefly_down() {
+    let hosts = [start_with_absent_agent(2)];
+    roll(&hosts);
+    assert_eq!(drain_tag(&hosts[0]), None, "{}", hosts[0].read("output"));
+    assert_eq!(hosts[0].lines("polls").len(), 3);
+}
+
+#[test]
+fn a_host_whose_agent_stays_down_does_not_count_as_ready() {
+    let hosts = [start_with_absent_agent(u32::MAX)];
     roll(&hosts);
     assert!(hosts[0].read("output").ends_with("it does not become ready\n"));
     assert_eq!(drain_tag(&hosts[0]).as_deref(), Some("restart of web"));
