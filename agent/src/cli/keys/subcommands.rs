@@ -268,9 +268,9 @@ pub(super) fn rotation_flags() -> [Arg; 6] {
         flags::string(
             "since",
             "<date>",
-            "With -without: date of the theft in UTC, such as 2026-03-01. Hosts first seen on or after this \
-             date are also excluded. East of UTC, pass the day before the theft, or a host that joined early \
-             that morning gets the new key. Defaults to a week ago.",
+            "With -without: date of the theft, such as 2026-03-01. Hosts first seen on or after this date \
+             are also excluded. Dates are in UTC: east of it, pass the day before the theft, or a host that \
+             joined early that morning gets the new key. Defaults to a week ago.",
         ),
         flags::list(
             "trust",
