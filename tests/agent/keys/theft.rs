@@ -36,11 +36,12 @@ fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
     );
     assert_eq!(keys(&lead), [KEY_32]);
 
+    // The rotation can lock the thief out before its thread has sent a query, so the first listing comes before both.
+    let mut heard = lost.cli(&["keys", "list", "-print"]).success();
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         // The thief keeps listing keys, while the others keep sending events.
         let thief = scope.spawn(|| {
-            let mut heard = String::new();
             while !is_done.load(Relaxed) {
                 let output = lost.cli(&["keys", "list", "-print"]);
                 heard.push_str(&format!("{}{}", output.stdout, output.stderr));
