@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use crate::support::disk::Disk;
 use crate::support::{
-    Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, run_in_parallel, wait_all_alive,
+    Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, run_in_parallel, until, wait_all_alive,
     wait_for_statuses,
 };
 use fyrd_runtime::snapshot;
@@ -53,6 +53,17 @@ fn event_time(agent: &Agent) -> u64 {
     agent.info()["serf"]["event_time"]
         .parse()
         .expect("a Lamport time")
+}
+
+/// Waits until the agent has sent and stored its own events, up to the one with this name. While it rejoins, it queues
+/// them in memory, and its clock does not show them.
+#[track_caller]
+fn wait_until_stored(agent: &Agent, last: &str) {
+    agent.wait_for_log(&format!("Received event: user-event: {last}"));
+    until("the snapshot has all events", || {
+        let info = agent.info();
+        info["snapshot"]["event_time"] == info["serf"]["event_time"]
+    });
 }
 
 /// Names of the events and members in the snapshot of an agent that does not run.
@@ -179,7 +190,7 @@ fn an_agent_joins_although_its_disk_is_read_only_at_the_start() {
         .success();
     wait_for_state(&subject, "recording");
     send_event(&subject, "after", "");
-    subject.info();
+    wait_until_stored(&subject, "after");
     subject.kill();
     let (events, _) = stored(&disk.external_path().join("snapshot"));
     assert!(
@@ -241,7 +252,7 @@ fn a_damaged_store_loses_nothing_unless_its_log_is_damaged_as_well() {
         for i in 0..50 {
             send_event(&subject, &format!("event{i}"), "some text to be kept");
         }
-        subject.info();
+        wait_until_stored(&subject, "event49");
         subject.kill();
 
         let is_hit =
@@ -287,7 +298,7 @@ fn a_damaged_store_loses_nothing_unless_its_log_is_damaged_as_well() {
         // The new snapshot works.
         wait_for_statuses(&[&subject, &peer], &[("peer", "alive"), ("subject", "alive")]);
         send_event(&subject, "later", "");
-        subject.info();
+        wait_until_stored(&subject, "later");
         subject.kill();
         let (events, members) = stored(&path);
         assert!(
