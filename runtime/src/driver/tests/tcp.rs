@@ -52,11 +52,7 @@ async fn failed_joins_give_the_same_errors_as_serf() {
 
 #[tokio::test]
 async fn a_join_to_a_misbehaving_peer_fails_with_a_specific_error() {
-    let agent = start(Setup {
-        tcp_timeout: Duration::from_millis(300),
-        ..setup(None)
-    })
-    .await;
+    let agent = start(setup(None)).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let odd = listener.local_addr().unwrap();
     let peer = tokio::spawn(async move {
@@ -77,7 +73,14 @@ async fn a_join_to_a_misbehaving_peer_fails_with_a_specific_error() {
     let reason = agent.join(odd).await.unwrap_err();
     assert!(reason.ends_with(&format!(" from={odd}")), "{reason}");
     assert_eq!(agent.join(odd).await, Err(format!("unexpected EOF from={odd}")));
-    let reason = agent.join(odd).await.unwrap_err();
+
+    // Only the silent peer needs a short timeout. On a busy machine, it would also end the exchanges above.
+    let impatient = start(Setup {
+        tcp_timeout: Duration::from_secs(2),
+        ..setup(None)
+    })
+    .await;
+    let reason = impatient.join(odd).await.unwrap_err();
     assert!(reason.starts_with("read tcp 127.0.0.1:"), "{reason}");
     assert!(reason.ends_with(&format!("->{odd}: i/o timeout")), "{reason}");
     peer.await.unwrap();
