@@ -213,12 +213,15 @@ fn the_check_refuses_the_same_settings_as_a_new_endpoint() {
     }
 }
 
-fn gateway_config() -> Config {
-    let limits = GatewayLimits {
+fn gateway_mode() -> NatMode {
+    NatMode::Gateway(GatewayLimits {
         ports: GUEST_PORT..=GUEST_PORT,
         rate: 1 << 20,
-    };
-    config(1).with_nat_mode(NatMode::Gateway(limits))
+    })
+}
+
+fn gateway_config() -> Config {
+    config(1).with_nat_mode(gateway_mode())
 }
 
 fn envelope(key: &str) -> Envelope {
@@ -298,6 +301,11 @@ fn an_inbound_tunnel_gets_a_longer_timeout_with_each_authentication_step() {
         ("silence", after_preamble(&[]), 1),
         ("half a frame", after_preamble(&[255, 255, 1]), 1),
         (
+            "a key, but no request for a port",
+            after_preamble(&frame(None, &compound(&[]))),
+            3,
+        ),
+        (
             "a key, but no port",
             after_preamble(&frame(None, &port_request(KEY, 0))),
             3,
@@ -313,6 +321,21 @@ fn an_inbound_tunnel_gets_a_longer_timeout_with_each_authentication_step() {
     let (mut gateway, id) = gateway_with_guest();
     assert_eq!(closed_at(&mut gateway, id), at(60));
     assert_eq!(gateway.node().guests(at(60)).count(), 0);
+}
+
+#[test]
+fn a_silent_tunnel_stays_open_for_a_second_unless_the_tcp_timeout_is_shorter() {
+    for (tcp_timeout, expected) in [(2000, 1000), (500, 500)] {
+        let mut profile = Profile::builtin("lan").unwrap();
+        profile.tcp_timeout = Duration::from_millis(tcp_timeout);
+        let config = Config::new(NodeConfig::new("n1", addr(1), profile, 1));
+        let mut gateway = start(config.with_keyring(ring(KEY)).with_nat_mode(gateway_mode()));
+        let id = gateway.accept_tunnel(Time::ZERO, addr(5));
+        gateway.handle_tunnel(Time::ZERO, id, &[PREAMBLE]);
+
+        let open_for = closed_at(&mut gateway, id).since(Time::ZERO);
+        assert_eq!(open_for, Duration::from_millis(expected), "{tcp_timeout} ms");
+    }
 }
 
 #[test]

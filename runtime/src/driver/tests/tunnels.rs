@@ -69,7 +69,7 @@ impl TunnelClient {
     }
 }
 
-async fn start_gateway() -> Agent {
+async fn start_gateway(tcp_timeout: Duration) -> Agent {
     let free = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let port = free.local_addr().port();
     drop(free);
@@ -78,7 +78,7 @@ async fn start_gateway() -> Agent {
         rate: 1 << 20,
     };
     start(Setup {
-        tcp_timeout: Duration::from_secs(2),
+        tcp_timeout,
         nat_mode: NatMode::Gateway(limits),
         ..setup(Some(KEY))
     })
@@ -87,7 +87,7 @@ async fn start_gateway() -> Agent {
 
 #[tokio::test]
 async fn a_relay_forwards_tunnelled_datagrams_only_to_members() {
-    let gateway = start_gateway().await;
+    let gateway = start_gateway(Duration::from_secs(2)).await;
     let mut guest = TunnelClient::new(gateway.addr, KEY).await;
     let mut visit = Visit {
         node: "laptop",
@@ -127,22 +127,41 @@ async fn a_relay_forwards_tunnelled_datagrams_only_to_members() {
 }
 
 #[tokio::test]
-async fn a_relay_closes_tunnels_whose_peer_allocates_no_port() {
-    let gateway = start_gateway().await;
-    let begun = Instant::now();
-    let mut silent = TunnelClient::new(gateway.addr, KEY).await;
-    let mut stranger = TunnelClient::new(gateway.addr, OTHER_KEY).await;
+async fn a_relay_closes_only_the_tunnel_of_a_peer_with_another_key() {
+    // The timeouts for a new tunnel are longer than the client waits, so none expires during the test.
+    let gateway = start_gateway(10 * TIMEOUT).await;
     let mut member = TunnelClient::new(gateway.addr, KEY).await;
+    let visit = Visit {
+        node: "laptop",
+        ..Visit::default()
+    };
+    member.request_port(visit).await;
 
+    let mut stranger = TunnelClient::new(gateway.addr, OTHER_KEY).await;
     let relayed = GuestMessage::Parcel(Default::default());
     stranger.send(None, &relayed).await;
-    member.send(None, &relayed).await;
 
     assert_eq!(stranger.receive().await, None);
-    assert!(begun.elapsed() < Duration::from_secs(1), "no key opens it");
+    let is_counted = |counters: DriverCounters| counters.datagrams_undecryptable >= 1;
+    gateway
+        .wait_for_counters("an undecryptable datagram", is_counted)
+        .await;
+
+    // This panics unless the member's tunnel is still open.
+    member.request_port(visit).await;
+    gateway.handle.stop().await;
+}
+
+/// A busy machine can delay the close, so this checks only the earliest time. The endpoint's tests check the exact
+/// timeouts, also that of a peer that has the key but allocates no port.
+#[tokio::test]
+async fn a_relay_closes_a_silent_tunnel_after_its_timeout() {
+    let gateway = start_gateway(Duration::from_secs(2)).await;
+    let begun = crate::clock::now();
+    let mut silent = TunnelClient::new(gateway.addr, KEY).await;
+
     assert_eq!(silent.receive().await, None);
-    assert!(begun.elapsed() < Duration::from_secs(2), "it has said nothing");
-    assert_eq!(member.receive().await, None);
-    assert!(begun.elapsed() >= Duration::from_secs(2), "it is a member");
+    let elapsed = crate::clock::now().since(begun);
+    assert!(elapsed >= Duration::from_secs(1), "closed after {elapsed:?}");
     gateway.handle.stop().await;
 }
