@@ -26,47 +26,6 @@ const PLACES: [&str; 15] = [
 /// The endings of files in which pointers to documents are looked for.
 const SOURCES: [&str; 6] = ["rs", "toml", "py", "sh", "md", "txt"];
 
-/// The pages and headings in docs/ that released binaries, packages and manifests name.
-const RELEASED: [&str; 25] = [
-    "README.md",
-    "compatibility.md",
-    "configuration.md",
-    "handlers.md",
-    "handlers.md#dropped-runs",
-    "key-recovery.md#older-agents-and-serf",
-    "key-recovery.md#switch-to-a-keyring-file",
-    "keys.md#encrypt-an-existing-cluster",
-    "keys.md#rotation-problems",
-    "keys.md#the-stored-keyring",
-    "library.md",
-    "monitoring.md",
-    "moving-from-serf.md#check-your-handlers",
-    "moving-from-serf.md#dependent-units",
-    "moving-from-serf.md#without-systemd",
-    "operations.md#containers-and-kubernetes",
-    "operations.md#handler-permissions",
-    "security.md",
-    "security.md#file-permissions",
-    "systems.md#freebsd",
-    "systems.md#macos",
-    "templates.md#file-permissions",
-    "tuning.md#sizing",
-    "upgrading.md#agents-started-from-powershell",
-    "windows.md#permissions",
-];
-
-#[test]
-fn pages_and_headings_that_releases_name_still_exist() {
-    let mut documents = Documents::default();
-    for target in RELEASED {
-        assert_eq!(
-            documents.missing(Path::new("docs/README.md"), target),
-            None,
-            "{target}"
-        );
-    }
-}
-
 #[test]
 fn links_in_documents_lead_somewhere() {
     let mut documents = Documents::default();

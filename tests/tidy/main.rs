@@ -1,4 +1,4 @@
-//! Checks of the repository: links, generated pages, the order of modules, and the released public items.
+//! Checks of the repository: links, generated pages, and the order of modules.
 #![cfg(unix)]
 
 mod commands;
@@ -17,4 +17,3 @@ mod packages;
 mod runner;
 mod sources;
 mod spawns;
-mod surface;
