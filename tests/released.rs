@@ -59,18 +59,6 @@ const _: () = {
     has_default::<fyrd::Quorum>();
 };
 
-// It also ignores hidden items, such as the released names of renamed ones.
-const _: () = {
-    use fyrd_core::node::{Company, Input, Node, StoreNews};
-    use fyrd_core::serf::memory::{Keeper, Marks, Memory};
-    use fyrd_core::time::Time;
-
-    let _: fn(&mut Node, Time, &Company) = Node::acquaint;
-    let _: fn(&mut Keeper, Marks) = Keeper::mark;
-    let _: fn() -> Memory = Memory::default;
-    let _ = |status: StoreNews| Input::Store(status);
-};
-
 /// The entries of a directory by name; empty if it does not exist.
 fn entries(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten();

@@ -29,9 +29,5 @@ pub const MAX_WITNESSES: usize = 3;
 /// timeout.
 pub const MAX_ADDRESS_DISPUTES: usize = 64;
 
-// The released name.
-#[doc(hidden)]
-pub use MAX_ADDRESS_DISPUTES as MAX_LOOKS;
-
 /// The highest number of exchanges that one join runs at the same time.
 pub const MAX_PARALLEL_JOINS: usize = 8;

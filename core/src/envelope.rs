@@ -31,10 +31,6 @@ pub type Nonce = [u8; NONCE_LEN];
 /// A fresh nonce, or the error of the random generator. Without a nonce, no packet is encrypted.
 pub type NonceResult = Result<Nonce, String>;
 
-// The released name.
-#[doc(hidden)]
-pub use NonceResult as Drawn;
-
 /// Adds the outer layers to the packets of one node, and removes them from the packets of its peers.
 #[derive(Debug)]
 pub struct Envelope {
@@ -238,11 +234,7 @@ impl Envelope {
 
     /// The number of bytes that the label adds to a packet.
     pub fn label_overhead(&self) -> usize {
-        if self.label.is_empty() {
-            0
-        } else {
-            2 + self.label.len()
-        }
+        label_overhead(&self.label)
     }
 
     /// The number of bytes that encryption adds to a datagram.
@@ -407,6 +399,11 @@ impl Envelope {
 fn timestamped_nonce(window: Option<&ReplayWindow>, nonce: impl FnOnce() -> NonceResult) -> NonceResult {
     let nonce = nonce()?;
     Ok(window.map_or(nonce, |window| window.stamp(nonce)))
+}
+
+/// The number of bytes that a label adds to a packet.
+pub(crate) fn label_overhead(label: &[u8]) -> usize {
+    if label.is_empty() { 0 } else { 2 + label.len() }
 }
 
 #[cfg(test)]

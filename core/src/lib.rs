@@ -103,13 +103,12 @@
 //! | read members and statistics | the [`Node`](node::Node) of [`Endpoint::node`](endpoint::Endpoint::node) |
 //! | rotate keys | [`rotation`] |
 //!
-//! The layers below the endpoint are hidden from this documentation. Their released items keep working; all other hidden
-//! items may change at any time.
+//! What this documentation shows keeps working, unless the changelog names the change and its upgrade step. The layers
+//! below the endpoint are hidden from it, and may change at any time.
 
 pub mod addr;
 #[doc(hidden)]
 pub mod bounds;
-mod compat;
 #[doc(hidden)]
 pub mod deadline;
 #[doc(hidden)]

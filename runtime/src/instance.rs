@@ -31,7 +31,7 @@ impl Instance {
         resolve_seed: Resolve,
     ) -> Result<Instance, Problem> {
         // Read these first, because `Driver::new` moves the keyring and its path out of `config`.
-        let keyring_file = if config.keyring.is_some() {
+        let keyring_file = if config.endpoint.keyring.is_some() {
             config.keyring_file.clone()
         } else {
             None
@@ -39,8 +39,8 @@ impl Instance {
         let (driver, handle) = Driver::new(sockets, config)?;
 
         let identity = Identity {
-            name: &config.node.name,
-            label: &config.label,
+            name: &config.endpoint.node.name,
+            label: &config.label(),
             has_foreign_snapshot: config.restored.is_foreign,
         };
         Ok(Instance {

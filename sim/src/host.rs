@@ -29,8 +29,8 @@ use fyrd_core::envelope::{EncryptionStep, Envelope};
 use fyrd_core::node::memory::{Marks, Record};
 use fyrd_core::node::{CommandId, Effect, GatewayLimits, Input, Node, NodeConfig, SiteSettings};
 use fyrd_core::serf::{
-    Answer, Command, Event, MemberEventKind, MemberStatus, NoAnswer, QueryKey, QueryStatus, QueryUpdate,
-    QueryUpdateKind, keyring,
+    Answer, Command, Event, LastRun, MemberEventKind, MemberStatus, NoAnswer, QueryKey, QueryStatus,
+    QueryUpdate, QueryUpdateKind, keyring,
 };
 use fyrd_core::time::Time;
 
@@ -355,22 +355,24 @@ impl Host {
 
         let keys = self.keyring().zip(self.last_primary.as_ref());
         let mut config = Config::new(node)
-            .with_other_key(keys.is_some_and(|(ring, last)| !ring.contains(last)))
-            .with_same_key(keys.is_some_and(|(ring, last)| ring.contains(last)))
-            .with_former_members(former)
             .with_addresses(addresses)
             .with_keyring(self.keyring().cloned())
-            .with_encryption_step(self.step)
             .with_label(self.label.clone())
             .with_replay_window(self.replay_window)
             .with_nat_mode(nat_mode)
             .with_site(self.site.clone())
             .with_pool(net.pool.clone());
+        config.encryption_step = self.step;
+        config.last_run = LastRun {
+            has_other_key: keys.is_some_and(|(ring, last)| !ring.contains(last)),
+            has_same_key: keys.is_some_and(|(ring, last)| ring.contains(last)),
+            former_members: former,
+        };
         if let (Some(addr), Some(site)) = (net.links.inside(self.id), &self.site) {
             config = config.with_inside_address(addr, site.tag());
         }
         if self.follows_addresses && net.bound(self.id).is_none() {
-            config = config.with_bind_address(SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.config.port)));
+            config.bind_address = Some(SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.config.port)));
         }
         if !self.keys.is_as_serf {
             config = config.with_key_management();
@@ -465,7 +467,7 @@ impl Host {
         self.drain_outputs(net);
     }
 
-    pub(super) fn input(&mut self, net: &mut Net, input: Input<'_>) {
+    pub(super) fn input(&mut self, net: &mut Net, input: Input) {
         self.handle_input(net, input);
         self.drain_outputs(net);
     }
@@ -516,15 +518,12 @@ impl Host {
     }
 
     /// Gives the node an input. The caller must carry out the outputs afterwards.
-    pub(super) fn handle_input(&mut self, net: &Net, input: Input<'_>) {
+    pub(super) fn handle_input(&mut self, net: &Net, input: Input) {
         self.call(net, |endpoint, now| endpoint.handle_input(now, input));
     }
 
     pub(super) fn apply_effect(&mut self, net: &mut Net, effect: Effect) {
         match effect {
-            Effect::Send { .. } | Effect::Exchange { .. } | Effect::Reply { .. } => {
-                unreachable!("the endpoint encrypts all messages")
-            }
             Effect::Event(event) => {
                 net.trace
                     .note(net.now, "event", self.id.0, format!("{event:?}").as_bytes());

@@ -17,7 +17,6 @@ mod addresses;
 pub mod campaign;
 #[cfg(feature = "campaign")]
 pub mod check;
-mod compat;
 mod config;
 mod disk;
 mod event;

@@ -10,7 +10,8 @@ use super::net::{Net, Tapped};
 use super::sockets::Sockets;
 use fyrd_core::endpoint::{Link, TunnelId};
 use fyrd_core::envelope::{Assembly, Received, Unreadable};
-use fyrd_core::node::{Effect, ExchangeId, StreamId};
+use fyrd_core::node::{ExchangeId, StreamId};
+use fyrd_core::serf::Packet;
 use fyrd_core::wire::guest::split_source;
 
 /// Counters for a host's packets.
@@ -43,16 +44,15 @@ pub(super) struct Plaintext {
 }
 
 impl Plaintext {
-    pub fn of(effect: &Effect) -> Option<Plaintext> {
-        let (to, plain) = match effect {
-            Effect::Send { to, plain, .. } | Effect::Exchange { to, plain, .. } => (Some(*to), plain),
-            Effect::Reply { plain, .. } => (None, plain),
-            _ => return None,
+    pub fn of(packet: &Packet) -> Plaintext {
+        let (to, plain) = match packet {
+            Packet::Send { to, plain, .. } | Packet::Exchange { to, plain, .. } => (Some(*to), plain),
+            Packet::Reply { plain, .. } => (None, plain),
         };
-        Some(Plaintext {
+        Plaintext {
             to,
             bytes: plain.clone(),
-        })
+        }
     }
 }
 

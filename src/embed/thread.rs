@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fyrd_core::endpoint::NatMode;
+use fyrd_core::endpoint::{Config, NatMode};
 use fyrd_core::node::{Input, NodeConfig};
 use fyrd_core::serf::{Event, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
@@ -23,7 +23,8 @@ use fyrd_runtime::address::{self, DEFAULT_PORT};
 use fyrd_runtime::blocking;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{
-    DriverConfig, Handle, LinkScope, MissingAddressPolicy, Node, Sockets, StopReason,
+    AddressError, AddressSettings, DriverConfig, Handle, LinkScope, MissingAddressPolicy, Node, Sockets,
+    StopReason,
 };
 use fyrd_runtime::host_keys::{self, HostKeys};
 use fyrd_runtime::instance::Instance;
@@ -151,40 +152,45 @@ impl RunningAgent {
         };
 
         let mut snapshot = PendingSnapshot::prepare(settings.snapshot.as_deref(), &node)?;
-        let expects_peers = !settings.join.is_empty() || snapshot.has_members_to_rejoin();
+        let nat_mode = if settings.follow_network {
+            NatMode::Auto
+        } else {
+            NatMode::Off
+        };
+        let endpoint = Config::new(node)
+            .with_keyring(keyring)
+            .with_label(settings.label)
+            .with_nat_mode(nat_mode);
         let mut config = DriverConfig {
             link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise)),
-            keyring,
             keyring_file: settings.keyring_file,
-            label: settings.label,
             has_seeds: !settings.join.is_empty(),
-            ..DriverConfig::new(node)
+            ..DriverConfig::new(endpoint)
         };
 
-        if settings.follow_network {
-            let policy = if expects_peers {
+        let address = AddressSettings {
+            bind,
+            interface: None,
+            advertise,
+            follows_network: settings.follow_network,
+            if_missing: if config.has_seeds {
                 MissingAddressPolicy::Wait
             } else {
                 MissingAddressPolicy::Fail
-            };
-            let mut chosen = config.set_dynamic_address((bind, None), advertise, policy);
-            if chosen.is_err() && snapshot.find_members_in_store(&config.node)? {
-                chosen = config.set_dynamic_address((bind, None), advertise, MissingAddressPolicy::Wait);
-            }
-            chosen.map_err(setting_error("bind"))?;
-            config.nat_mode = NatMode::Auto;
-        } else {
-            config
-                .set_fixed_address(bind, advertise)
-                .map_err(setting_error("bind"))?;
-        }
+            },
+        };
+        let chosen = config.choose_address(address, |node| snapshot.find_members_to_rejoin(node));
+        let bind = chosen.map_err(|error| match error {
+            AddressError::Missing(problem) => setting_error("bind")(problem),
+            AddressError::Snapshot(error) => error.into(),
+        })?;
 
         let refused = |problem: Problem| Error::Refused(problem.to_string());
         let sockets = Sockets::open(bind).await?;
         config.check().map_err(refused)?;
 
         // The snapshot and the host key come last, so that a failed start does not change them.
-        config.restored = snapshot.open(&config.node)?;
+        config.restored = snapshot.open(&config.endpoint.node)?;
         let instance = Instance::create(sockets, &mut config, seed_port, resolve_name).map_err(refused)?;
 
         let handle = instance.handle.clone();

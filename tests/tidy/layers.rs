@@ -46,7 +46,6 @@ const ORDER: &[&str] = &[
     "fyrd_runtime::go",
     "fyrd_core::endpoint",
     "fyrd_core::rotation",
-    "fyrd_core::compat",
     "fyrd_core::node",
     "fyrd_core::serf",
     "fyrd_core::swim",

@@ -183,7 +183,7 @@ mod tests {
     #[tokio::test]
     async fn failed_members_count_against_the_quorum_only_if_their_tags_match() {
         let tags = Tags::from([("role".to_owned(), "db".to_owned())]);
-        let node = TestNode::start("a", &["b", "c"], |config| config.node.tags = tags).await;
+        let node = TestNode::start("a", &["b", "c"], |config| config.endpoint.node.tags = tags).await;
         for (text, has_quorum) in [
             (r#"{"command": "job", "once": "majority"}"#, false),
             (r#"{"command": "job", "once": "majority", "at": "role=db"}"#, true),
@@ -246,7 +246,10 @@ mod tests {
 
     /// Whether a host with this `query_size_limit` finds a majority in a healthy pair.
     async fn has_majority(query_size_limit: usize, peer: &str) -> bool {
-        let a = TestNode::start("a", &[], |config| config.node.query_size_limit = query_size_limit).await;
+        let a = TestNode::start("a", &[], |config| {
+            config.endpoint.node.query_size_limit = query_size_limit
+        })
+        .await;
         let b = TestNode::start(peer, &[], |_| ()).await;
         a.join(&b).await;
         let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
@@ -267,7 +270,7 @@ mod tests {
 
     #[tokio::test]
     async fn quorum_is_taken_from_the_member_list_if_the_protocol_has_no_queries() {
-        let a = TestNode::start("a", &[], |config| config.node.protocol = 3).await;
+        let a = TestNode::start("a", &[], |config| config.endpoint.node.protocol = 3).await;
         let b = TestNode::start("b", &[], |_| ()).await;
         a.join(&b).await;
         let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();

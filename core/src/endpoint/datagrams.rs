@@ -6,7 +6,6 @@
 use std::net::SocketAddr;
 
 use super::{Endpoint, Link, Output, Rejection};
-use crate::node::Input;
 use crate::swim::Egress;
 use crate::time::Time;
 use crate::wire::guest::{put_source, split_source};
@@ -74,7 +73,7 @@ impl Endpoint {
         let refusal = datagram.first_refusal;
 
         if !self.pings.record_acks(now, messages) {
-            node.handle(now, Input::Datagram { from, len, messages });
+            node.handle_datagram(now, from, len, messages);
         }
         let message_buffer = datagram.into_buffer();
         scratch.keep(message_buffer);

@@ -18,7 +18,6 @@
 //! | tunnel | a long-lived TCP connection that carries a guest's datagrams if its network blocks UDP |
 //! | label | a cluster name in front of each packet; packets with another one are rejected |
 
-mod config;
 mod datagrams;
 mod frames;
 mod key_probe;
@@ -52,7 +51,7 @@ use keys::KeyManagement;
 use ping::Pings;
 use tunnels::Tunnels;
 
-pub use config::{Addresses, Config, ConfigError, NatMode};
+pub use crate::node::{Addresses, Config, ConfigError, NatMode};
 pub use ping_report::{PingError, PingId, PingReport, PingTarget, Route, TcpResult};
 pub use streams::Framing;
 #[doc(hidden)]
@@ -110,9 +109,11 @@ impl Endpoint {
     /// # Errors
     /// Returns an error if the configuration is invalid.
     pub fn new(config: Config, now: Time) -> Result<Endpoint, ConfigError> {
-        let scratch = (!config.shares_process()).then(Scratch::default);
-        let manages_keys = config.manages_keys();
-        let (node, envelope, stream_timeout) = config.build(now)?;
+        let scratch = config.pool.is_none().then(Scratch::default);
+        let manages_keys = config.manages_keys;
+        let envelope = config.envelope();
+        let node = Node::new(config, now)?;
+        let stream_timeout = node.profile().tcp_timeout;
 
         let mut endpoint = Endpoint {
             keys: manages_keys.then(|| KeyManagement::new(envelope.label())),
@@ -157,12 +158,14 @@ impl Endpoint {
             self.close_tunnel(id);
         }
         self.continue_pings(now);
-        self.handle_input(now, Input::Tick);
+        self.now = now;
+        self.node.handle_timeout(now);
     }
 
     /// Starts a command. Its result comes as an [`Effect::Answer`](crate::node::Effect::Answer) with the same `id`.
     pub fn handle_command(&mut self, now: Time, id: CommandId, command: Command) {
-        self.handle_input(now, Input::Command { id, command });
+        self.now = now;
+        self.node.handle_command(now, id, command);
     }
 
     /// Joins a host after a lock-out, now that this member has the cluster's key. It is answered like a
@@ -173,10 +176,10 @@ impl Endpoint {
         self.node.join_after_lockout(now, id, host);
     }
 
-    /// Reports that all handlers of a query have finished; see [`Node::finish_query`].
+    /// Reports that all handlers of a query have finished. If none has responded, the query's sender is told
+    /// so, and stops retrying. Without this call it retries until its timeout, which costs a few datagrams.
     pub fn finish_query(&mut self, now: Time, query: QueryKey) {
-        self.now = now;
-        self.node.finish_query(now, query);
+        self.decline_query(now, query, NoAnswer::Silent, true);
     }
 
     /// Like [`Endpoint::finish_query`], with a reason that the query's sender gets as an
@@ -188,13 +191,14 @@ impl Endpoint {
 
     /// Handles a change of a socket or tunnel.
     pub fn handle_link(&mut self, now: Time, event: LinkEvent<'_>) {
+        self.now = now;
         match event {
-            LinkEvent::SendFailed { to, reason } => self.handle_input(now, Input::SendFailed { to, reason }),
+            LinkEvent::SendFailed { to, reason } => self.node.handle_send_failed(now, to, reason),
             LinkEvent::Listening { port, result } => {
                 if result.is_err() {
                     self.guest_ports.remove(&port);
                 }
-                self.handle_input(now, Input::Opened { port, result });
+                self.node.handle_port_opened(now, port, result);
             }
             LinkEvent::TunnelOpened(id) => self.handle_tunnel_opened(now, id),
             LinkEvent::TunnelClosed(id) => self.handle_tunnel_closed(now, id),
@@ -229,11 +233,8 @@ impl Endpoint {
         self.node.choose_bind_address(now, addresses, bound)
     }
 
-    /// Passes the node an input that does not come from the network. That is the result of an
-    /// [`Output::Node`], such as [`Input::Store`] or [`Input::Keyring`]; or [`Input::Seeds`],
-    /// [`Input::Discovered`], [`Input::GatewayEnds`], and [`Input::Via`] when the name of the gateway has
-    /// been resolved.
-    pub fn handle_input(&mut self, now: Time, input: Input<'_>) {
+    /// Handles an input that does not come from the network, such as the result of an [`Output::Node`].
+    pub fn handle_input(&mut self, now: Time, input: Input) {
         self.now = now;
         self.node.handle(now, input);
     }
@@ -328,11 +329,5 @@ impl Endpoint {
     #[doc(hidden)]
     pub fn preform(&mut self, now: Time, cluster: &PreformedCluster) {
         self.node.preform(now, cluster);
-    }
-
-    // The released name.
-    #[doc(hidden)]
-    pub fn acquaint(&mut self, now: Time, cluster: &PreformedCluster) {
-        self.preform(now, cluster);
     }
 }

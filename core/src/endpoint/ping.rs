@@ -20,7 +20,8 @@ use rand::{RngExt, SeedableRng};
 use super::{Endpoint, Output, PingError, PingId, PingReport, PingTarget, Route, TcpResult};
 use crate::envelope::Received;
 use crate::msgpack::Writer;
-use crate::node::{Cause, Effect, ExchangeId, Failure};
+use crate::node::{Cause, ExchangeId, Failure};
+use crate::serf::Packet;
 use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::{GATEWAY, GUEST, IndirectPing, Message, Ping, StreamMessage, has_tag};
@@ -440,11 +441,11 @@ impl Endpoint {
 
     fn send_plain(&mut self, to: SocketAddr, plain: Vec<u8>) {
         let crc = false;
-        self.send(Effect::Send { to, plain, crc });
+        self.send(Packet::Send { to, plain, crc });
     }
 
     fn send_tcp_ping(&mut self, id: PingId, to: SocketAddr, plain: Vec<u8>) {
-        self.send(Effect::Exchange {
+        self.send(Packet::Exchange {
             id: ExchangeId(PING_EXCHANGE_BIT | id.0),
             to,
             plain,

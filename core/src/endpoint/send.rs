@@ -9,8 +9,8 @@ use tracing::error;
 
 use super::{Endpoint, Link, Output, Queued, frames};
 use crate::envelope::NonceResult;
-use crate::node::{Cause, Effect, Failure, Input};
-use crate::serf::Outgoing;
+use crate::node::{Cause, Failure};
+use crate::serf::{Outgoing, Packet};
 use crate::swim::{Egress, PathTest};
 
 impl Endpoint {
@@ -22,13 +22,13 @@ impl Endpoint {
         self.poll_filtered(nonce, Some)
     }
 
-    /// For the simulator: like [`Endpoint::poll`], but `filter` may record, change or drop each effect before it is
+    /// For the simulator: like [`Endpoint::poll`], but `filter` may record, change or drop each packet before it is
     /// encrypted.
     #[doc(hidden)]
     pub fn poll_filtered(
         &mut self,
         mut nonce: impl FnMut() -> NonceResult,
-        mut filter: impl FnMut(Effect) -> Option<Effect>,
+        mut filter: impl FnMut(Packet) -> Option<Packet>,
     ) -> Option<Output> {
         loop {
             self.queue_state_changes(&mut nonce);
@@ -39,7 +39,7 @@ impl Endpoint {
                 return self.close_next_unanswered_stream();
             };
 
-            let (effect, by) = match next {
+            let (packet, by) = match next {
                 Queued::Ready(output) => return Some(output),
                 Queued::RecoveryToken(message) => match self.encrypt_with_ticket(message, &mut nonce) {
                     None => continue,
@@ -54,10 +54,11 @@ impl Endpoint {
                     continue;
                 }
                 Queued::Unencrypted(Outgoing::Effect(effect) | Outgoing::Keys(effect)) => {
-                    (effect, Egress::Any)
+                    return Some(Output::Node(effect));
                 }
+                Queued::Unencrypted(Outgoing::Packet(packet)) => (packet, Egress::Any),
                 Queued::Unencrypted(Outgoing::PathTest(PathTest { by, to, plain })) => (
-                    Effect::Send {
+                    Packet::Send {
                         to,
                         plain,
                         crc: false,
@@ -66,7 +67,7 @@ impl Endpoint {
                 ),
             };
 
-            if let Some(output) = filter(effect).and_then(|effect| self.encrypt(effect, by, &mut nonce)) {
+            if let Some(output) = filter(packet).and_then(|packet| self.encrypt(packet, by, &mut nonce)) {
                 return Some(output);
             }
         }
@@ -78,7 +79,7 @@ impl Endpoint {
     }
 
     /// Queues a message that the endpoint itself sends, to be encrypted like those of the node.
-    pub(super) fn send(&mut self, message: Effect) {
+    pub(super) fn send(&mut self, message: Packet) {
         self.queue.push_back(Queued::Unencrypted(message.into()));
     }
 
@@ -107,12 +108,12 @@ impl Endpoint {
 
     fn encrypt(
         &mut self,
-        effect: Effect,
+        packet: Packet,
         by: Egress,
         nonce: &mut dyn FnMut() -> NonceResult,
     ) -> Option<Output> {
-        match effect {
-            Effect::Send { to, plain, crc } => Some(match self.envelope.close_datagram(nonce, &plain, crc) {
+        match packet {
+            Packet::Send { to, plain, crc } => Some(match self.envelope.close_datagram(nonce, &plain, crc) {
                 Ok(packet) => {
                     // Reuse the plaintext's buffer for the packet, but zero it first, because it may contain
                     // keys.
@@ -123,7 +124,7 @@ impl Endpoint {
                 }
                 Err(reason) => Output::Unsent { to, reason },
             }),
-            Effect::Exchange {
+            Packet::Exchange {
                 id,
                 to,
                 plain,
@@ -139,11 +140,11 @@ impl Endpoint {
                 }),
                 Err(reason) => {
                     let result = Err(Failure::new(Cause::Local, reason));
-                    self.node.handle(self.now, Input::Exchange { id, result });
+                    self.node.handle_exchange(self.now, id, result);
                     None
                 }
             },
-            Effect::Reply { id, plain } => {
+            Packet::Reply { id, plain } => {
                 self.unanswered_streams.retain(|stream| *stream != id);
                 Some(match self.envelope.close_reply(nonce, plain) {
                     Ok(bytes) => Output::Reply { id, bytes },
@@ -153,7 +154,6 @@ impl Endpoint {
                     }
                 })
             }
-            effect => Some(Output::Node(effect)),
         }
     }
 

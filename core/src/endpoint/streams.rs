@@ -11,7 +11,8 @@ use super::ping::Pings;
 use super::recovery::TOKEN_FETCH_ID;
 use super::{Endpoint, Link, Output, Rejection};
 use crate::envelope::{Assembly, EncryptionStep, Mismatch, Received, Sealed, Unreadable};
-use crate::node::{Cause, Effect, ExchangeId, Failure, Input, StreamId};
+use crate::node::{Cause, ExchangeId, Failure, StreamId};
+use crate::serf::Packet;
 use crate::time::Time;
 use crate::wire::guest::CARRIER as TUNNEL_PREAMBLE;
 use crate::wire::{Fault, StreamMessage};
@@ -81,7 +82,7 @@ impl Endpoint {
         if gets_error_reply(&reason) {
             let mut plain = Vec::new();
             StreamMessage::Err(&reason.to_string()).encode(&mut plain);
-            self.send(Effect::Reply { id, plain });
+            self.send(Packet::Reply { id, plain });
         }
         self.reject(from, reason);
         false
@@ -98,16 +99,12 @@ impl Endpoint {
         let opened = self.envelope.unseal_stream(from, request);
         let mut opened = opened.map_err(Rejection::StreamEncryption)?;
         let message = &opened.message().map_err(Rejection::StreamMalformed)?;
-        let input = match link {
-            Link::Gossip | Link::Source(_) => Input::Stream { from, id, message },
-            Link::GuestPort(port) => Input::StreamToGuest {
-                port,
-                from,
-                id,
-                message,
-            },
-        };
-        self.node.handle(self.now, input);
+        match link {
+            Link::Gossip | Link::Source(_) => self.node.handle_stream(self.now, from, id, message),
+            Link::GuestPort(port) => self
+                .node
+                .handle_stream_to_guest(self.now, port, from, id, message),
+        }
         Ok(())
     }
 
@@ -156,7 +153,8 @@ impl Endpoint {
         };
 
         let result = message.as_ref().map(Option::as_ref).map_err(Failure::clone);
-        self.handle_input(now, Input::Exchange { id, result });
+        self.now = now;
+        self.node.handle_exchange(now, id, result);
     }
 
     /// Closes the next inbound stream that the node has neither replied to nor kept open for a later reply.

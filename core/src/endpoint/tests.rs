@@ -194,20 +194,19 @@ fn a_new_endpoint_applies_its_label_and_nat_settings() {
 #[test]
 fn the_check_refuses_the_same_settings_as_a_new_endpoint() {
     type Change = fn(&mut NodeConfig);
-    let cases: [(Change, usize, bool); 6] = [
+    let cases: [(Change, usize, bool); 5] = [
         (|_| {}, 255, true),
         (|_| {}, 256, false),
         (|node| node.protocol = 9, 0, false),
         (|node| node.profile.udp_buffer_size = 1100, 74, true),
         (|node| node.profile.udp_buffer_size = 1100, 75, false),
-        (|node| node.label_overhead = 1000, 0, true),
     ];
     for (change, label_len, is_valid) in cases {
         let mut node = NodeConfig::new("n1", addr(1), Profile::builtin("lan").unwrap(), 1);
         change(&mut node);
         let config = Config::new(node).with_label("x".repeat(label_len));
 
-        let checked = config.clone().check();
+        let checked = config.check();
         assert_eq!(checked.is_ok(), is_valid, "{config:?}");
         assert_eq!(checked.err(), Endpoint::new(config, Time::ZERO).err());
     }

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use super::frames::Decoder;
 use super::{Endpoint, Link, Output, TunnelId};
-use crate::node::Input;
 use crate::time::Time;
 use crate::timers::Timers;
 use crate::wire::guest::{CARRIER as PREAMBLE, split_source};
@@ -163,7 +162,8 @@ impl Endpoint {
         let is_open = true;
         let bytes = vec![PREAMBLE];
         self.emit(Output::WriteTunnel { id, bytes });
-        self.handle_input(now, Input::Carrier { gateway, is_open });
+        self.now = now;
+        self.node.handle_tunnel_state(now, gateway, is_open);
     }
 
     pub(super) fn handle_tunnel_closed(&mut self, now: Time, id: TunnelId) {
@@ -188,7 +188,8 @@ impl Endpoint {
         if matches!(state, State::Connecting | State::ToGateway) {
             let gateway = peer;
             let is_open = false;
-            self.handle_input(now, Input::Carrier { gateway, is_open });
+            self.now = now;
+            self.node.handle_tunnel_state(now, gateway, is_open);
         } else if self.tunnels.guests.get(&peer) == Some(&id) {
             self.tunnels.guests.remove(&peer);
             self.node.mark_guest_unreachable(peer);

@@ -118,8 +118,7 @@ pub enum Output {
     /// Work for a caller that has started the [exchange of host keys](crate::serf::host_keys).
     HostKeys(crate::serf::host_keys::Event),
     /// An effect that does not concern the network: an event, a command's result, or a request to the
-    /// keyring, the resolver or the store. It is never an [`Effect::Send`], [`Effect::Exchange`] or
-    /// [`Effect::Reply`].
+    /// keyring, the resolver or the store.
     Node(Effect),
     /// An output of the key management, such as a keyring to save or the progress of a rotation. Only an
     /// endpoint with [key management](super::Config::with_key_management) emits it.

@@ -37,10 +37,6 @@ impl Node {
             .enable_monitoring(&mut self.shared.at(now, &mut self.serf));
     }
 
-    pub(crate) fn set_bind_address(&mut self, bound: SocketAddr) {
-        self.swim.address_mut().set_bind_address(bound);
-    }
-
     /// Handles the current list of the host's addresses.
     pub(crate) fn handle_addresses(&mut self, now: Time, list: Vec<LocalAddress>, is_encrypted: bool) {
         let cx = &mut self.shared.at(now, &mut self.serf);

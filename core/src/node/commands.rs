@@ -28,12 +28,6 @@ impl Node {
         self.serf.config().protocol >= MIN_PROTOCOL_WITH_QUERIES
     }
 
-    /// Reports that all handlers of a query have finished. If none has responded, the query's sender is told
-    /// so, and stops retrying. Without this call it retries until its timeout, which costs a few datagrams.
-    pub fn finish_query(&mut self, now: Time, query: QueryKey) {
-        self.decline_query(now, query, NoAnswer::Silent, true);
-    }
-
     pub(crate) fn decline_query(&mut self, now: Time, query: QueryKey, reason: NoAnswer, is_final: bool) {
         self.serf.decline_query(query, reason, is_final);
         self.finish_input(now);
@@ -57,7 +51,7 @@ impl Node {
         self.serf.events_awaiting_join_count()
     }
 
-    pub(super) fn handle_command(&mut self, now: Time, id: CommandId, command: Command) {
+    pub(super) fn start_command(&mut self, now: Time, id: CommandId, command: Command) {
         match command {
             Command::Join { targets, ignore_old } => self.serf.join(id, targets, ignore_old),
             Command::Leave => self.begin_leave(now, id),

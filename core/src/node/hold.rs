@@ -23,6 +23,7 @@ use super::{CommandId, Effect, StoreStatus, StreamId};
 use crate::outbox::Outbox;
 use crate::serf::Answer;
 use crate::serf::memory::{Commit, Marks, Record};
+use crate::serf::{Outgoing, Packet};
 use crate::time::Time;
 
 /// The longest time for which output waits for the disk. This is well below a probe's timeout, so that a slow
@@ -70,12 +71,12 @@ pub(super) struct OutputHold {
     /// The highest commit whose clocks were sent before they were stored, because the disk was slow.
     last_commit_sent_unstored: u64,
     disk: DiskState,
-    datagrams: VecDeque<Held<Effect>>,
-    streams: VecDeque<Held<Effect>>,
+    datagrams: VecDeque<Held<Packet>>,
+    streams: VecDeque<Held<Packet>>,
     /// The commands that complete once the node's state has been stored.
     commands: VecDeque<Held<CommandId>>,
     /// Output that has been released, and is ready for the driver.
-    released: Outbox<Effect>,
+    released: Outbox<Outgoing>,
     last_warning: Option<Time>,
 }
 
@@ -127,7 +128,7 @@ impl OutputHold {
     }
 
     /// Records the time, the clocks and the number of live members after an input. Call this before passing
-    /// the input's effects to [`OutputHold::filter_effect`].
+    /// the input's effects to [`OutputHold::filter`].
     pub fn update_after_input(&mut self, now: Time, marks: Marks, announced: Marks, live: usize) {
         self.now = now;
         self.live_members = live;
@@ -146,30 +147,39 @@ impl OutputHold {
         }
     }
 
-    /// Returns `effect` if it can be executed at once, and otherwise holds it. A record that the store does
+    /// Returns `output` if it can be executed at once, and otherwise holds it. A record that the store does
     /// not need is dropped, and one about another member is deferred until its commit.
-    pub fn filter_effect(&mut self, effect: Effect) -> Option<Effect> {
-        let (queue, required_commit) = match effect {
-            Effect::Record(record) => return self.filter_record(record).map(Effect::Record),
-            Effect::Send { .. } => (&mut self.datagrams, self.broadcast_clocks_commit),
-            Effect::Exchange { .. } | Effect::Reply { .. } => (&mut self.streams, self.clocks_commit),
-            _ => return Some(effect),
+    pub fn filter(&mut self, output: Outgoing) -> Option<Outgoing> {
+        match output {
+            Outgoing::Packet(packet) => self.filter_packet(packet).map(Outgoing::Packet),
+            Outgoing::Effect(Effect::Record(record)) => {
+                let record = self.filter_record(record)?;
+                Some(Effect::Record(record).into())
+            }
+            other => Some(other),
+        }
+    }
+
+    fn filter_packet(&mut self, packet: Packet) -> Option<Packet> {
+        let (queue, required_commit) = match packet {
+            Packet::Send { .. } => (&mut self.datagrams, self.broadcast_clocks_commit),
+            Packet::Exchange { .. } | Packet::Reply { .. } => (&mut self.streams, self.clocks_commit),
         };
         if !self.has_store || required_commit <= self.last_stored_commit {
-            return Some(effect);
+            return Some(packet);
         }
 
         if self.disk != DiskState::Healthy {
             // Peers are about to see this clock, so do not defer its commit like changes to other members.
             self.deferred.commit_now(self.now);
             self.last_commit_sent_unstored = self.last_commit_sent_unstored.max(required_commit);
-            return Some(effect);
+            return Some(packet);
         }
 
         queue.push_back(Held {
             commit: required_commit,
             since: self.now,
-            item: effect,
+            item: packet,
         });
         if self.held_count() > HELD_OUTPUT {
             self.give_up_on_slow_disk();
@@ -178,17 +188,17 @@ impl OutputHold {
     }
 
     /// Requeues messages that were already released once, and have since waited for a route.
-    pub fn requeue_released(&mut self, messages: Vec<Effect>) {
-        self.released.extend(messages);
+    pub fn requeue_released(&mut self, messages: Vec<Packet>) {
+        self.released.extend(messages.into_iter().map(Outgoing::Packet));
     }
 
     /// The next output that has been released.
-    pub fn poll_released(&mut self) -> Option<Effect> {
+    pub fn poll_released(&mut self) -> Option<Outgoing> {
         self.released.pop_front()
     }
 
     /// The next commit for the store, preceded by its deferred records. Call this after all effects have gone
-    /// through [`OutputHold::filter_effect`].
+    /// through [`OutputHold::filter`].
     ///
     /// A commit covers the records since the last commit. Without new records, it repeats the last number and
     /// only requests an immediate flush, because output has begun to wait for that commit.
@@ -237,7 +247,7 @@ impl OutputHold {
                 let stored = self.last_stored_commit;
                 for queue in [&mut self.datagrams, &mut self.streams] {
                     while let Some(held) = queue.pop_front_if(|held| held.commit <= stored) {
-                        self.released.push_back(held.item);
+                        self.released.push_back(held.item.into());
                     }
                 }
                 while let Some(held) = self.commands.pop_front_if(|held| held.commit <= stored) {
@@ -286,7 +296,7 @@ impl OutputHold {
     }
 
     /// Drops the held messages for which `keep` returns false.
-    pub fn retain(&mut self, keep: impl Fn(&Effect) -> bool) {
+    pub fn retain(&mut self, keep: impl Fn(&Packet) -> bool) {
         for queue in [&mut self.datagrams, &mut self.streams] {
             queue.retain(|held| keep(&held.item));
         }
@@ -294,7 +304,7 @@ impl OutputHold {
 
     /// Returns true if a reply on this stream is being held.
     pub fn holds_reply(&self, stream: StreamId) -> bool {
-        let is_it = |held: &Held<Effect>| matches!(held.item, Effect::Reply { id, .. } if id == stream);
+        let is_it = |held: &Held<Packet>| matches!(held.item, Packet::Reply { id, .. } if id == stream);
         self.streams.iter().any(is_it)
     }
 
@@ -381,18 +391,18 @@ impl OutputHold {
     }
 
     fn release_all(&mut self) {
-        let effects = self.datagrams.drain(..).chain(self.streams.drain(..));
-        self.released.extend(effects.map(|held| held.item));
+        let packets = self.datagrams.drain(..).chain(self.streams.drain(..));
+        self.released.extend(packets.map(|held| held.item.into()));
         self.released
             .extend(self.commands.drain(..).map(|held| done_answer(held.item)));
     }
 }
 
-fn done_answer(id: CommandId) -> Effect {
-    Effect::Answer {
+fn done_answer(id: CommandId) -> Outgoing {
+    Outgoing::Effect(Effect::Answer {
         id,
         answer: Answer::Done,
-    }
+    })
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Effect, KeyringId, Node};
+use super::{KeyringId, Node};
+use crate::serf::Packet;
 use crate::serf::keyring::{KeyRestriction, KeyringResult, MissedPrimaryKeyChange};
 use crate::serf::{QueryKey, QueryOwner, QueryParams, REJOIN_WAIT};
 use crate::time::Time;
@@ -39,7 +40,7 @@ impl Node {
         self.serf.drop_key_broadcasts();
         self.swim
             .retain_cross_site_retransmits(|message| !KeyRestriction::PrimaryHeldBack.blocks(message));
-        let keep = |effect: &Effect| !may_carry_keys(effect);
+        let keep = |packet: &Packet| !may_carry_keys(packet);
         self.output_hold.retain(keep);
         self.unrouted.retain(keep);
         self.swim.gateway_mut().drop_streams();
@@ -151,22 +152,22 @@ impl Node {
     }
 }
 
-fn may_carry_keys(effect: &Effect) -> bool {
-    match effect {
-        Effect::Send { plain, .. } => {
+fn may_carry_keys(packet: &Packet) -> bool {
+    match packet {
+        Packet::Send { plain, .. } => {
             let is_blocked = |message: &Message<'_>| matches!(message, Message::User(user) if KeyRestriction::PrimaryHeldBack.blocks(user));
             let mut scratch = Scratch::default();
             decode_datagram(plain, &mut scratch)
                 .is_ok_and(|datagram| datagram.messages.iter().any(is_blocked))
         }
         // A gateway relays streams to its guests in such replies.
-        Effect::Reply { plain, .. } => {
+        Packet::Reply { plain, .. } => {
             let mut buffer = Vec::new();
             matches!(
                 decode_stream(plain, &mut buffer, STREAM_MESSAGE_MAX),
                 Ok(StreamMessage::User(_))
             )
         }
-        _ => false,
+        Packet::Exchange { .. } => false,
     }
 }

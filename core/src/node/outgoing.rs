@@ -3,8 +3,8 @@
 //!
 //! See [`crate::node`] for the terms *gateway* and *guest*.
 
-use super::{Effect, Node, StreamId};
-use crate::serf::Outgoing;
+use super::{Node, StreamId};
+use crate::serf::{Outgoing, Packet};
 use crate::swim::{Egress, PathTest};
 
 /// The maximum number of messages that may wait for a route. Further ones go to their target's announced
@@ -12,13 +12,9 @@ use crate::swim::{Egress, PathTest};
 const UNROUTED_MAX: usize = 1024;
 
 impl Node {
-    /// The next effect for the driver to execute, or `None` when there is none.
-    pub fn poll_effect(&mut self) -> Option<Effect> {
-        std::iter::from_fn(|| self.poll_outgoing()).find_map(Outgoing::into_effect)
-    }
-
     /// The next output. Pings that test a route come first, because other messages may wait for their acks.
-    pub(crate) fn poll_outgoing(&mut self) -> Option<Outgoing> {
+    #[doc(hidden)]
+    pub fn poll_outgoing(&mut self) -> Option<Outgoing> {
         loop {
             if let Some(test) = self.shared.path_tests.pop_front() {
                 return Some(Outgoing::PathTest(test));
@@ -31,20 +27,25 @@ impl Node {
 
             let unheld = match self.output_hold.poll_released() {
                 None => match self.serf.poll_outgoing() {
-                    Some(Outgoing::Effect(effect)) => self.output_hold.filter_effect(effect),
-                    Some(other) => return Some(other),
+                    Some(output) => self.output_hold.filter(output),
                     None => return self.output_hold.poll_commit().map(Outgoing::Effect),
                 },
                 released => released,
             };
-            if let Some(effect) = unheld.and_then(|effect| self.route(effect)) {
-                return Some(Outgoing::Effect(effect));
+            match unheld {
+                Some(Outgoing::Packet(packet)) => {
+                    if let Some(packet) = self.route(packet) {
+                        return Some(Outgoing::Packet(packet));
+                    }
+                }
+                Some(other) => return Some(other),
+                None => {}
             }
         }
     }
 
     /// While UDP is blocked, a guest reaches its gateway through a TCP tunnel. Returns the next datagram that
-    /// tests whether UDP works again. It bypasses [`Node::poll_effect`], whose caller would use the tunnel.
+    /// tests whether UDP works again.
     pub(crate) fn poll_udp_test(&mut self) -> Option<PathTest> {
         let (to, plain) = self.swim.address_mut().gateway_client_mut()?.take_udp_visit()?;
         let by = Egress::Udp;
@@ -53,9 +54,9 @@ impl Node {
 
     /// Sets a message's next hop. Queues the message and returns `None` if the SWIM layer has yet to find
     /// that hop.
-    fn route(&mut self, mut effect: Effect) -> Option<Effect> {
-        match &mut effect {
-            Effect::Send { to, .. } | Effect::Exchange { to, .. } => {
+    fn route(&mut self, mut packet: Packet) -> Option<Packet> {
+        match &mut packet {
+            Packet::Send { to, .. } | Packet::Exchange { to, .. } => {
                 match self
                     .swim
                     .route(&mut self.shared.at(self.now, &mut self.serf), *to)
@@ -63,15 +64,15 @@ impl Node {
                     Some(at) => *to = at,
                     None if self.unrouted.len() >= UNROUTED_MAX => {}
                     None => {
-                        self.unrouted.push(effect);
+                        self.unrouted.push(packet);
                         return None;
                     }
                 }
             }
             // A request that was relayed by the gateway gets its reply through the gateway too.
-            Effect::Reply { id, plain } => {
+            Packet::Reply { id, plain } => {
                 if let Some((id, to, plain)) = self.swim.relayed_stream_reply(&mut self.shared, *id, plain) {
-                    return Some(Effect::Exchange {
+                    return Some(Packet::Exchange {
                         id,
                         to,
                         plain,
@@ -80,9 +81,8 @@ impl Node {
                     });
                 }
             }
-            _ => {}
         }
-        Some(effect)
+        Some(packet)
     }
 
     /// Returns true if every clock value that this node has sent is stored, so that a restart cannot lose it.
@@ -94,7 +94,7 @@ impl Node {
 
     /// Returns true while the reply on this stream is delayed: until the store has the clocks in it, or, on a
     /// gateway, until the guest has sent it.
-    pub fn holds_reply(&self, stream: StreamId) -> bool {
+    pub(crate) fn holds_reply(&self, stream: StreamId) -> bool {
         self.output_hold.holds_reply(stream) || self.swim.gateway().holds(stream)
     }
 }

@@ -56,7 +56,7 @@ impl PreformedCluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::{CommandId, Input, NodeConfig};
+    use crate::node::{CommandId, NodeConfig};
     use crate::serf::{Command, Tags};
     use crate::swim::profile::Profile;
 
@@ -67,7 +67,7 @@ mod tests {
             let profile = Profile::builtin("lan").unwrap();
             let config = NodeConfig::new(name, ([10, 0, 0, host], 7946).into(), profile, 1);
             let mut node = Node::new(config, Time::ZERO).unwrap();
-            while node.poll_effect().is_some() {}
+            while node.poll_outgoing().is_some() {}
             node
         };
         let names = ["a", "b", "c", "stranger"];
@@ -75,14 +75,14 @@ mod tests {
         let cluster = PreformedCluster::of(&nodes[..3]);
         for node in &mut nodes {
             node.preform(Time::ZERO, &cluster);
-            assert!(node.poll_effect().is_none(), "{}", node.local_name());
+            assert!(node.poll_outgoing().is_none(), "{}", node.local_name());
         }
         let known: Vec<usize> = nodes.iter().map(|node| node.members().len()).collect();
         assert_eq!(known, [3, 3, 3, 1]);
 
         let tags = Tags::from([("role".to_owned(), "db".to_owned())]);
         let (id, command) = (CommandId(1), Command::SetTags(tags.clone()));
-        nodes[0].handle(Time::ZERO, Input::Command { id, command });
+        nodes[0].handle_command(Time::ZERO, id, command);
         let seen = |node: &Node| node.members()[0].tags.clone();
         assert_eq!((seen(&nodes[0]), seen(&nodes[1])), (tags, Tags::new()));
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::{GuestCounts, Node};
-use crate::swim::gateway::via::GuestAllocations;
+use crate::swim::path::guest::GuestAllocations;
 use crate::time::Time;
 
 impl Node {

@@ -7,37 +7,62 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use super::hold::OutputHold;
-use super::{Node, NodeConfig, PreformedCluster, limits};
+use super::{Addresses, Config, ConfigError, Input, NatMode, Node, NodeConfig, PreformedCluster};
 use crate::serf::memory::MemberRecord;
-use crate::serf::{LastRun, MemberStatus, Serf, tags};
+use crate::serf::{MemberStatus, Serf, tags};
 use crate::swim::members::pool::FactsPool;
 use crate::swim::members::{Facts, State};
 use crate::swim::packet::PacketBuilder;
 use crate::swim::{self, Shared, Swim, SwimConfig};
 use crate::time::Time;
 
-/// The memberlist protocol versions that this node supports: minimum, maximum, current.
-const MEMBERLIST_PROTOCOL_VERSIONS: [u8; 3] = [1, 5, 2];
-
 impl Node {
-    /// Creates a node that has not joined any cluster yet. It restores the clocks and members of its last run
-    /// from `config.memory`.
-    ///
-    /// # Errors
-    /// Returns an error if the configuration is invalid. If Serf has the same error, the message is Serf's.
-    pub fn new(config: NodeConfig, now: Time) -> Result<Node, String> {
-        Node::sharing(config, now, FactsPool::default())
+    /// Creates a node that has not joined any cluster yet. It restores the clocks and members of its last run.
+    #[doc(hidden)]
+    pub fn new(config: impl Into<Config>, now: Time) -> Result<Node, ConfigError> {
+        let config = config.into();
+        let facts = config.validated_facts()?;
+        let overhead = config.overhead();
+        let is_encrypted = config.is_encrypted();
+
+        let pool = config.pool.unwrap_or_default();
+        let mut node = Node::with_layers(config.node, facts, overhead, pool, now);
+        node.serf.set_last_run(config.last_run);
+        node.finish_input(now);
+
+        if let Some(bound) = config.bind_address {
+            node.swim.address_mut().set_bind_address(bound);
+        }
+        if let Some((addr, tag)) = config.inside_address {
+            node.set_internal_tag(now, tags::INSIDE, format!("{addr}/{tag}"));
+            node.finish_input(now);
+        }
+        node.set_nat_mode(now, config.nat_mode);
+        if config.is_draining {
+            node.handle(now, Input::GatewayEnds(true));
+        }
+        if let Some(site) = config.site {
+            node.swim
+                .enable_sites(&mut node.shared.at(now, &mut node.serf), site);
+            node.finish_input(now);
+        }
+        match config.addresses {
+            Addresses::Static => {}
+            Addresses::Watched => node.watch_address(now),
+            Addresses::Local(list) => node.handle_addresses(now, list, is_encrypted),
+        }
+        Ok(node)
     }
 
-    /// Like [`Node::new`], for one of many nodes in a process. All nodes with the same pool share one copy of
-    /// each member's name, address and tags.
-    ///
-    /// # Errors
-    /// The same as those of [`Node::new`].
-    pub fn sharing(mut config: NodeConfig, now: Time, pool: FactsPool) -> Result<Node, String> {
-        let facts = validate_config(&config)?;
+    /// Creates the SWIM and Serf layers. The label and encryption add `overhead` bytes to each datagram.
+    fn with_layers(
+        mut config: NodeConfig,
+        facts: Facts,
+        overhead: usize,
+        pool: FactsPool,
+        now: Time,
+    ) -> Node {
         let persisted = std::mem::take(&mut config.memory);
-        let overhead = config.seal_overhead + config.label_overhead;
         // A longer query would fit into no packet. The type byte does not count.
         let longest_query = PacketBuilder::new(config.profile.udp_buffer_size, overhead)
             .whole()
@@ -60,7 +85,7 @@ impl Node {
 
         let tags = std::mem::take(&mut config.tags);
         let hold = OutputHold::new(config.records, persisted.marks, now);
-        let mut serf = Serf::new(config, facts, &persisted, now);
+        let mut serf = Serf::new(config, overhead, facts, &persisted, now);
         let gone = persisted
             .members
             .iter()
@@ -84,18 +109,32 @@ impl Node {
             leave: None,
         };
         node.finish_input(now);
-        Ok(node)
+        node
     }
 
-    /// Tells a new node the facts about its last run that are not in its restored state, such as a changed
-    /// key.
-    pub(crate) fn set_last_run(&mut self, now: Time, last_run: LastRun) {
-        self.serf.set_last_run(last_run);
+    fn set_nat_mode(&mut self, now: Time, mode: NatMode) {
+        match mode {
+            NatMode::Off => return,
+            NatMode::Auto => {
+                let knows_gateway = self.serf.remembers_gateway();
+                self.swim.address_mut().require_check_before_join(knows_gateway);
+            }
+            NatMode::Guest(gateway) => {
+                let cx = &mut self.shared.at(now, &mut self.serf);
+                self.swim.address_mut().use_gateway(cx, gateway);
+            }
+            NatMode::Gateway(limits) => {
+                self.swim.gateway_mut().open(limits);
+                self.swim.address_mut().note_gateway_role();
+                self.set_internal_tag(now, tags::GATEWAY, "1".to_owned());
+            }
+        }
         self.finish_input(now);
     }
 
     /// Loads a prebuilt member list into a new node, without sending messages or emitting events. Does
     /// nothing if the node is not in that list.
+    #[doc(hidden)]
     pub fn preform(&mut self, now: Time, cluster: &PreformedCluster) {
         let cx = &mut self.shared.at(now, &mut self.serf);
         if self.swim.install_members(cx, &cluster.swim) {
@@ -118,37 +157,5 @@ fn departed_swim_record(member: &MemberRecord) -> Option<swim::members::Record> 
         incarnation: member.incarnation,
         state,
         changed: member.since,
-    })
-}
-
-/// Rejects settings that would fail later or on other members. Returns what this node will announce about
-/// itself.
-pub(crate) fn validate_config(config: &NodeConfig) -> Result<Facts, String> {
-    limits::check_name(&config.name)?;
-    limits::check_protocol(config.protocol.into())?;
-    limits::check_user_event_size(config.user_event_size_limit)?;
-    config.profile.check_label(config.label_overhead)?;
-
-    let serf = &config.profile.serf;
-    for (interval, name) in [
-        (serf.reap_interval, "reap_interval"),
-        (serf.reconnect_interval, "reconnect_interval"),
-        (serf.queue_check_interval, "queue_check_interval"),
-    ] {
-        // A timer without an interval is due again at once, so the node would never stop handling it.
-        if interval.is_zero() {
-            return Err(format!("{name} must be greater than 0"));
-        }
-    }
-
-    let meta = tags::write(&config.tags, config.protocol)?;
-    let [pmin, pmax, pcur] = MEMBERLIST_PROTOCOL_VERSIONS;
-    let (low, high) = limits::SERF_PROTOCOLS.into_inner();
-    Ok(Facts {
-        name: config.name.as_str().into(),
-        addr: config.addr,
-        port: config.port,
-        meta: meta.into(),
-        vsn: [pmin, pmax, pcur, low, high, config.protocol],
     })
 }

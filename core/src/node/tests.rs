@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use super::*;
 use crate::addr::RawAddr;
-use crate::serf::{Answer, Command, MemberStatus, QueryParams, tags};
+use crate::serf::keyring::KeyRestriction;
+use crate::serf::{Answer, Command, MemberStatus, Outgoing, QueryParams, tags};
 use crate::swim::members::Facts;
 use crate::swim::profile::Profile;
 use crate::wire::guest::{GuestMessage, Visit, Welcome};
-use crate::wire::message::Dead;
+use crate::wire::message::{Dead, Message};
 use crate::wire::{FLAG_ACK, QueryResponse, SerfMessage};
 
 fn config() -> NodeConfig {
@@ -57,7 +58,7 @@ fn an_invalid_configuration_is_rejected_at_start() {
         let mut config = config();
         change(&mut config);
         let refused = Node::new(config, Time::ZERO).err();
-        assert_eq!(refused.as_deref(), Some(text));
+        assert_eq!(refused, Some(ConfigError::Node(text.to_owned())));
     }
 }
 
@@ -90,13 +91,13 @@ fn a_rebuilt_snapshot_includes_restored_members_not_yet_contacted() {
     config.memory.members = members.clone();
     let now = Time::from_nanos(9);
     let mut node = Node::new(config, now).expect("the configuration is right");
-    while node.poll_effect().is_some() {}
+    while node.poll_outgoing().is_some() {}
 
     node.handle(now, Input::Store(StoreStatus::WantsEverything));
 
     let mut store = memory::InMemoryStore::default();
-    while let Some(effect) = node.poll_effect() {
-        if let Effect::Record(record) = effect {
+    while let Some(effect) = node.poll_outgoing() {
+        if let Outgoing::Effect(Effect::Record(record)) = effect {
             store.apply(record);
         }
     }
@@ -106,9 +107,9 @@ fn a_rebuilt_snapshot_includes_restored_members_not_yet_contacted() {
 /// Runs a node from deadline to deadline until it answers `command`. Returns the time and the answer.
 fn run_until_answered(node: &mut Node, mut now: Time, command: CommandId) -> (Time, Answer) {
     for _ in 0..100_000 {
-        while let Some(effect) = node.poll_effect() {
+        while let Some(effect) = node.poll_outgoing() {
             match effect {
-                Effect::Answer { id, answer } if id == command => return (now, answer),
+                Outgoing::Effect(Effect::Answer { id, answer }) if id == command => return (now, answer),
                 _ => {}
             }
         }
@@ -116,7 +117,7 @@ fn run_until_answered(node: &mut Node, mut now: Time, command: CommandId) -> (Ti
             .next_deadline()
             .expect("a node always waits for something")
             .max(now);
-        node.handle(now, Input::Tick);
+        node.handle_timeout(now);
     }
     panic!("no answer");
 }
@@ -136,14 +137,15 @@ fn broadcasts_caused_by_a_tick_are_sent_in_the_same_tick() {
         .next_deadline()
         .filter(|due| due.since(Time::ZERO).as_secs() < 20)
     {
-        node.handle(now, Input::Tick);
+        node.handle_timeout(now);
         assert!(
             node.next_deadline().is_none_or(|next| next > now),
             "due again at once"
         );
-        while let Some(effect) = node.poll_effect() {
+        while let Some(effect) = node.poll_outgoing() {
             // Count all datagrams except pings, whose type byte is 0.
-            sent += usize::from(matches!(effect, Effect::Send { plain, .. } if plain[0] != 0));
+            sent +=
+                usize::from(matches!(effect, Outgoing::Packet(Packet::Send { plain, .. }) if plain[0] != 0));
         }
     }
 
@@ -182,7 +184,7 @@ fn a_node_without_peers_completes_commands_at_once() {
     .enumerate()
     {
         let id = CommandId(i as u64);
-        node.handle(start, Input::Command { id, command });
+        node.handle_command(start, id, command);
         let (at, answer) = run_until_answered(&mut node, start, id);
         assert_eq!(
             (answer, at.since(start)),
@@ -195,10 +197,11 @@ fn a_node_without_peers_completes_commands_at_once() {
 #[test]
 fn a_query_larger_than_a_packet_is_refused_despite_a_higher_limit() {
     let config = NodeConfig {
-        seal_overhead: 29,
         query_size_limit: 4096,
         ..config()
     };
+    let key = "AAAAAAAAAAAAAAAAAAAAAA==".parse().unwrap();
+    let config = Config::new(config).with_keyring(fyrd_keys::Keyring::new(key));
     let mut node = Node::new(config, Time::ZERO).expect("the configuration is right");
     let mut ask = |payload: usize| {
         let params = QueryParams {
@@ -207,7 +210,7 @@ fn a_query_larger_than_a_packet_is_refused_despite_a_higher_limit() {
             ..QueryParams::default()
         };
         let (id, command) = (CommandId(1), Command::Query(params));
-        node.handle(Time::ZERO, Input::Command { id, command });
+        node.handle_command(Time::ZERO, id, command);
         run_until_answered(&mut node, Time::ZERO, id).1
     };
 
@@ -228,43 +231,37 @@ fn a_host_behind_nat_starts_a_push_pull_when_its_tunnel_reopens() {
     node.preform(now, &PreformedCluster::of([&other, &node]));
     let gateway: SocketAddr = ([10, 0, 0, 2], 7946).into();
     let exchanges = |node: &mut Node| {
-        let effects = std::iter::from_fn(|| node.poll_effect());
-        let is_exchange = |effect: &Effect| {
+        let effects = std::iter::from_fn(|| node.poll_outgoing());
+        let is_exchange = |effect: &Outgoing| {
             matches!(
                 effect,
-                Effect::Exchange {
+                Outgoing::Packet(Packet::Exchange {
                     expect_reply: true,
                     ..
-                }
+                })
             )
         };
         effects.filter(is_exchange).count()
     };
-    let carrier = |is_open| Input::Carrier { gateway, is_open };
     let receive = |node: &mut Node, message: &[u8]| {
-        let datagram = Input::Datagram {
-            from: gateway,
-            len: message.len(),
-            messages: &[Message::User(message)],
-        };
-        node.handle(now, datagram);
+        node.handle_datagram(now, gateway, message.len(), &[Message::User(message)]);
     };
 
     node.handle(now, Input::Via(Some(gateway)));
-    node.handle(now, carrier(true));
+    node.handle_tunnel_state(now, gateway, true);
     assert_eq!(exchanges(&mut node), 0, "it has no address yet");
 
-    node.handle(now, carrier(true));
+    node.handle_tunnel_state(now, gateway, true);
     let request = next_user_message(&mut node);
     receive(&mut node, &grant_port(&request));
     let port_check = next_user_message(&mut node);
     receive(&mut node, &port_check);
     assert_eq!(exchanges(&mut node), 0);
 
-    node.handle(now, carrier(false));
+    node.handle_tunnel_state(now, gateway, false);
     assert_eq!(exchanges(&mut node), 0);
 
-    node.handle(now, carrier(true));
+    node.handle_tunnel_state(now, gateway, true);
     let request = next_user_message(&mut node);
     assert_eq!(exchanges(&mut node), 0, "the gateway has not answered yet");
     receive(&mut node, &grant_port(&request));
@@ -272,8 +269,8 @@ fn a_host_behind_nat_starts_a_push_pull_when_its_tunnel_reopens() {
 }
 
 fn next_user_message(node: &mut Node) -> Vec<u8> {
-    let message = std::iter::from_fn(|| node.poll_effect()).find_map(|effect| match effect {
-        Effect::Send { plain, .. } => plain.strip_prefix(&[8]).map(<[u8]>::to_vec),
+    let message = std::iter::from_fn(|| node.poll_outgoing()).find_map(|effect| match effect {
+        Outgoing::Packet(Packet::Send { plain, .. }) => plain.strip_prefix(&[8]).map(<[u8]>::to_vec),
         _ => None,
     });
     message.expect("a message to the gateway")
@@ -303,12 +300,13 @@ fn peer_address(number: u8) -> SocketAddr {
 }
 
 /// A node that knows the members "p1", "p2" and so on. They never answer.
-fn with_peers(config: NodeConfig, count: u8) -> Node {
+fn with_peers(config: impl Into<Config>, count: u8) -> Node {
+    let config = config.into();
     let peer = |number| {
         let config = NodeConfig::new(
             &format!("p{number}"),
             peer_address(number),
-            config.profile.clone(),
+            config.node.profile.clone(),
             1,
         );
         Node::new(config, Time::ZERO).unwrap()
@@ -316,13 +314,13 @@ fn with_peers(config: NodeConfig, count: u8) -> Node {
     let peers: Vec<Node> = (1..=count).map(peer).collect();
     let mut node = Node::new(config, Time::ZERO).unwrap();
     node.preform(Time::ZERO, &PreformedCluster::of(peers.iter().chain([&node])));
-    while node.poll_effect().is_some() {}
+    while node.poll_outgoing().is_some() {}
     node
 }
 
 fn submit(node: &mut Node, now: Time, id: u64, command: Command) {
     let id = CommandId(id);
-    node.handle(now, Input::Command { id, command });
+    node.handle_command(now, id, command);
 }
 
 /// Submits a command at the start. Returns how long its answer has taken, and the answer.
@@ -334,14 +332,7 @@ fn run_command(node: &mut Node, command: Command) -> (Duration, Answer) {
 
 fn receive(node: &mut Node, from: SocketAddr, message: Message<'_>) {
     let messages = &[message];
-    node.handle(
-        Time::ZERO,
-        Input::Datagram {
-            from,
-            len: 100,
-            messages,
-        },
-    );
+    node.handle_datagram(Time::ZERO, from, 100, messages);
 }
 
 fn declare_failed(node: &mut Node, name: &str) {
@@ -374,15 +365,10 @@ fn install_key() -> Command {
 
 #[test]
 fn a_label_that_leaves_no_room_in_a_datagram_is_refused() {
-    let config = NodeConfig {
-        label_overhead: 1000,
-        ..config()
-    };
-    assert!(
-        Node::new(config, Time::ZERO)
-            .unwrap_err()
-            .contains("too little room after the label")
-    );
+    let mut config = Config::new(config()).with_label("x".repeat(75));
+    config.node.profile.udp_buffer_size = 1100;
+    let refusal = Node::new(config, Time::ZERO).unwrap_err().to_string();
+    assert!(refusal.contains("too little room after the label"), "{refusal}");
 }
 
 #[test]
@@ -421,7 +407,7 @@ fn a_second_tag_update_does_not_complete_when_the_first_broadcast_ends() {
     let mut now = Time::ZERO;
     while let Some(due) = node.next_deadline().filter(|due| *due < Time::ZERO + first_takes) {
         now = due;
-        node.handle(now, Input::Tick);
+        node.handle_timeout(now);
     }
     // This update replaces the first in the queue, which ends the first broadcast.
     submit(&mut node, now, 2, Command::SetTags(Tags::new()));
@@ -502,7 +488,7 @@ fn a_node_has_lost_its_cluster_if_isolated_or_half_the_members_failed() {
     let mut node = with_peers(config(), 30);
     while !node.stats().isolated {
         assert!(!node.has_lost_cluster());
-        node.handle(node.next_deadline().unwrap(), Input::Tick);
+        node.handle_timeout(node.next_deadline().unwrap());
     }
     assert!(node.has_lost_cluster());
 }
@@ -542,9 +528,9 @@ fn first_datagrams(node: &mut Node) -> Vec<Vec<u8>> {
         .next_deadline()
         .filter(|due| due.since(Time::ZERO).as_secs() < 1)
     {
-        node.handle(due, Input::Tick);
-        while let Some(effect) = node.poll_effect() {
-            if let Effect::Send { plain, .. } = effect {
+        node.handle_timeout(due);
+        while let Some(effect) = node.poll_outgoing() {
+            if let Outgoing::Packet(Packet::Send { plain, .. }) = effect {
                 datagrams.push(plain);
             }
         }
@@ -563,7 +549,9 @@ fn a_node_sends_no_key_change_while_it_replaces_a_stolen_key() {
             },
             2,
         );
-        node.hold_key_back(is_held);
+        if is_held {
+            node.set_key_restriction(Time::ZERO, KeyRestriction::PrimaryHeldBack);
+        }
         submit(&mut node, Time::ZERO, 1, install_key());
         let has_key = |datagram: &Vec<u8>| datagram.windows(16).any(|bytes| bytes == [7; 16]);
         assert_eq!(first_datagrams(&mut node).iter().any(has_key), !is_held);
@@ -583,8 +571,8 @@ fn dropping_key_messages_removes_those_that_wait_for_the_disk() {
         );
         submit(&mut node, Time::ZERO, 1, command);
         while node.output_hold.held_count() == 0 {
-            node.handle(node.next_deadline().unwrap(), Input::Tick);
-            while node.poll_effect().is_some() {}
+            node.handle_timeout(node.next_deadline().unwrap());
+            while node.poll_outgoing().is_some() {}
         }
         let before = node.output_hold.held_count();
         node.drop_key_messages();
@@ -607,9 +595,9 @@ fn assert_only_key_change_is_dropped(mut node: Node, start: Time, is_queued: fn(
     let mut now = start;
     let mut tick = |node: &mut Node| {
         now = node.next_deadline().unwrap().max(now);
-        node.handle(now, Input::Tick);
-        let sent = std::iter::from_fn(|| node.poll_effect()).flat_map(|effect| match effect {
-            Effect::Send { plain, .. } => plain,
+        node.handle_timeout(now);
+        let sent = std::iter::from_fn(|| node.poll_outgoing()).flat_map(|effect| match effect {
+            Outgoing::Packet(Packet::Send { plain, .. }) => plain,
             _ => Vec::new(),
         });
         (now.since(start), sent.collect::<Vec<u8>>())
@@ -644,9 +632,8 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 
 #[test]
 fn dropping_key_messages_stops_their_retransmission_to_another_site() {
-    let mut node = with_peers(config_at_site(), 1);
-    let site = SiteSettings::new("dc", node.profile().pace());
-    node.handle(Time::ZERO, Input::Site(site));
+    let site = SiteSettings::new("dc", config().profile.pace());
+    let mut node = with_peers(Config::new(config_at_site()).with_site(site), 1);
     // The links to other sites are chosen within one probe interval.
     first_datagrams(&mut node);
     let start = Time::ZERO + Duration::from_secs(1);
@@ -671,7 +658,7 @@ fn dropping_key_messages_removes_those_that_wait_for_a_route() {
 
     assert_only_key_change_is_dropped(node, Time::ZERO, |node, _| {
         let has_key =
-            |effect: &Effect| matches!(effect, Effect::Send { plain, .. } if contains(plain, &[7; 16]));
+            |packet: &Packet| matches!(packet, Packet::Send { plain, .. } if contains(plain, &[7; 16]));
         node.unrouted.iter().any(has_key)
     });
 }

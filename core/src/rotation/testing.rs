@@ -7,9 +7,9 @@ use std::num::NonZeroU64;
 use fyrd_keys::Key;
 
 use super::*;
-use crate::node::{self, NodeConfig};
+use crate::node::NodeConfig;
 use crate::serf::keyring::{self, KeyBytes, KeyRestriction};
-use crate::serf::{Outgoing, QueryUpdateKind};
+use crate::serf::{Outgoing, Packet, QueryUpdateKind};
 use crate::swim::profile::Profile;
 use crate::wire::message::{Alive, Dead};
 use crate::wire::rotation::Term;
@@ -163,8 +163,7 @@ impl Host {
 
     pub fn receive(&mut self, messages: &[Message<'_>]) {
         let (from, len) = (addr(250), 100);
-        self.node
-            .handle(self.now, node::Input::Datagram { from, len, messages });
+        self.node.handle_datagram(self.now, from, len, messages);
     }
 
     /// Runs the key manager, and performs its saves and jobs. The HPKE jobs pass the key on as plaintext.
@@ -257,7 +256,7 @@ impl Cluster {
             for host in self.hosts() {
                 host.now += Duration::from_millis(10);
                 if host.node.next_deadline().is_some_and(|due| due <= host.now) {
-                    host.node.handle(host.now, node::Input::Tick);
+                    host.node.handle_timeout(host.now);
                 }
             }
         }
@@ -270,7 +269,7 @@ impl Cluster {
 
         match hosts[place].node.poll_outgoing() {
             None => return false,
-            Some(Outgoing::Effect(Effect::Send { to, plain, .. })) => {
+            Some(Outgoing::Packet(Packet::Send { to, plain, .. })) => {
                 let mut scratch = Scratch::default();
                 let mut messages = decode_datagram(&plain, &mut scratch).unwrap().messages;
                 messages.retain(|message| matches!(message, Message::User(_)));

@@ -24,10 +24,6 @@ pub struct NodeConfig {
     pub protocol: u8,
     /// The timing of the protocol.
     pub profile: Profile,
-    /// Bytes that encryption adds to a datagram; 0 without encryption.
-    pub seal_overhead: usize,
-    /// Bytes that the label adds to a datagram; 0 without label.
-    pub label_overhead: usize,
     /// True if datagrams are compressed. The node compresses some datagrams itself, and the driver the rest.
     pub compress: bool,
     /// The limit for an encoded user event in bytes.
@@ -57,8 +53,8 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
-    /// The configuration of a new node that announces the address to which it is bound. It has no tags and no
-    /// encryption, and the default limits of an agent.
+    /// The configuration of a new node that announces the address to which it is bound. It has no tags, and
+    /// the default limits of an agent.
     pub fn new(name: &str, bound: SocketAddr, profile: Profile, seed: u64) -> Self {
         Self {
             name: name.to_owned(),
@@ -68,8 +64,6 @@ impl NodeConfig {
             tags: Tags::new(),
             protocol: *limits::SERF_PROTOCOLS.end(),
             profile,
-            seal_overhead: 0,
-            label_overhead: 0,
             compress: true,
             user_event_size_limit: limits::USER_EVENT_SIZE,
             query_size_limit: limits::QUERY_SIZE,

@@ -16,7 +16,7 @@ use super::broadcasts::Broadcasts;
 use super::keyring::{KeyRestriction, MissedPrimaryKeyChange};
 use super::measures::SerfMeasures;
 use super::memory::Record;
-use super::types::{Answer, CommandId, Effect, Event, Outgoing};
+use super::types::{Answer, CommandId, Effect, Event, Outgoing, Packet};
 use super::{NodeConfig, SwimRequest, Timer};
 use crate::outbox::Outbox;
 use crate::swim::members::Facts;
@@ -31,6 +31,8 @@ pub(super) struct Context {
     /// The time of the input that is being handled.
     pub now: Time,
     pub config: NodeConfig,
+    /// The number of bytes that the label and encryption add to a datagram.
+    overhead: usize,
     /// The name, address, tags and versions that this node announces.
     pub facts: Facts,
     /// True if this node has begun to leave.
@@ -55,10 +57,17 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub fn new(now: Time, config: NodeConfig, facts: Facts, rng: Xoshiro256PlusPlus) -> Context {
+    pub fn new(
+        now: Time,
+        config: NodeConfig,
+        overhead: usize,
+        facts: Facts,
+        rng: Xoshiro256PlusPlus,
+    ) -> Context {
         Context {
             now,
             config,
+            overhead,
             facts,
             is_leaving: false,
             key_restriction: KeyRestriction::Unrestricted,
@@ -107,7 +116,7 @@ impl Context {
             return;
         }
         let crc = false;
-        self.emit(Effect::Send { to, plain, crc });
+        self.emit(Packet::Send { to, plain, crc });
     }
 
     /// Piggybacks the last queued datagram on the one before it, if that is a ping or an ack to the same
@@ -116,12 +125,12 @@ impl Context {
         let room = self.max_datagram_len();
         self.outgoing.merge_last(|first, second| {
             let (
-                Outgoing::Effect(Effect::Send {
+                Outgoing::Packet(Packet::Send {
                     to,
                     plain,
                     crc: false,
                 }),
-                Outgoing::Effect(Effect::Send {
+                Outgoing::Packet(Packet::Send {
                     to: next,
                     plain: message,
                     ..
@@ -136,8 +145,7 @@ impl Context {
     }
 
     fn max_datagram_len(&self) -> usize {
-        let overhead = self.config.seal_overhead + self.config.label_overhead;
-        self.config.profile.udp_buffer_size.saturating_sub(overhead)
+        self.config.profile.udp_buffer_size.saturating_sub(self.overhead)
     }
 
     /// The length of the longest message that gossip can carry.

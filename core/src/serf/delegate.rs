@@ -16,7 +16,7 @@ use super::broadcasts::transmit_limit;
 use super::events::{PeerState, WireRing};
 use super::queries::{NameVote, QueryOwner};
 use super::responses::CONFLICT_QUERY;
-use super::types::{Effect, Event, Member, MemberStatus, QueryParams};
+use super::types::{Event, Member, MemberStatus, Packet, QueryParams};
 use super::{Serf, coordinate, responses};
 use crate::addr::RawAddr;
 use crate::swim::delegate::{Delegate, ExchangeId, JoinId, StreamId};
@@ -69,7 +69,7 @@ impl Serf {
 
 impl Delegate for Serf {
     fn send(&mut self, to: SocketAddr, plain: Vec<u8>, crc: bool) {
-        self.cx.emit(Effect::Send { to, plain, crc });
+        self.cx.emit(Packet::Send { to, plain, crc });
     }
 
     fn exchange(
@@ -80,7 +80,7 @@ impl Delegate for Serf {
         expect_reply: bool,
         timeout: Duration,
     ) {
-        self.cx.emit(Effect::Exchange {
+        self.cx.emit(Packet::Exchange {
             id,
             to,
             plain,
@@ -90,7 +90,7 @@ impl Delegate for Serf {
     }
 
     fn reply(&mut self, id: StreamId, plain: Vec<u8>) {
-        self.cx.emit(Effect::Reply { id, plain });
+        self.cx.emit(Packet::Reply { id, plain });
     }
 
     fn join_ended(&mut self, now: Time, id: JoinId, contacted: usize, errors: Vec<(SocketAddr, Failure)>) {

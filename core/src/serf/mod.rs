@@ -44,7 +44,8 @@ pub mod dial {
 }
 
 pub use config::NodeConfig;
-pub(crate) use events::LastRun;
+#[doc(hidden)]
+pub use events::LastRun;
 pub use events::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX, HELD_EVENT_BYTES_MAX};
 pub use join::Refusal;
 pub use keys::{MAX_OPEN_QUERIES, host_keys};
@@ -112,10 +113,6 @@ pub enum SwimRequest {
     Record(Arc<str>),
 }
 
-// The released name.
-#[doc(hidden)]
-pub use SwimRequest as Ask;
-
 /// The timers of the Serf layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
@@ -168,8 +165,15 @@ impl std::fmt::Debug for Serf {
 
 impl Serf {
     /// Starts a node from the state that its last run has stored. At first, the node lists only the failed
-    /// and left members. The SWIM layer then reports the live members and this node itself.
-    pub fn new(config: NodeConfig, facts: Facts, persisted: &PersistedState, now: Time) -> Self {
+    /// and left members. The SWIM layer then reports the live members and this node itself. The label and encryption
+    /// add `overhead` bytes to each datagram.
+    pub fn new(
+        config: NodeConfig,
+        overhead: usize,
+        facts: Facts,
+        persisted: &PersistedState,
+        now: Time,
+    ) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
         let coordinates = Coordinates::new(Xoshiro256PlusPlus::seed_from_u64(rng.random()));
         let mut members = MemberList::new(coordinates, rng.random(), now);
@@ -177,7 +181,7 @@ impl Serf {
         let reconnect_interval = config.profile.serf.reconnect_interval;
         let dialer = Dialer::new(reconnect_interval, rng.random());
 
-        let mut cx = Context::new(now, config, facts, rng);
+        let mut cx = Context::new(now, config, overhead, facts, rng);
         cx.set_timer(cx.config.profile.serf.reap_interval, Timer::Reap);
         cx.set_timer(reconnect_interval, Timer::Reconnect);
         cx.set_timer(cx.config.profile.serf.queue_check_interval, Timer::CheckQueues);
@@ -303,11 +307,7 @@ impl Serf {
         self.cx.timers.next().into_iter().chain(exchange).min()
     }
 
-    /// The next effect for the driver.
-    pub fn poll_effect(&mut self) -> Option<Effect> {
-        std::iter::from_fn(|| self.poll_outgoing()).find_map(Outgoing::into_effect)
-    }
-
+    /// The next output for the layers above.
     pub(crate) fn poll_outgoing(&mut self) -> Option<Outgoing> {
         self.deliver_events();
         self.cx.outgoing.pop_front()
@@ -445,16 +445,6 @@ impl Serf {
         ) {
             self.answer(command, Answer::Failed(reason));
         }
-    }
-
-    /// Sets whether the keyring has a held-back key: a new key that this node must not reveal to other
-    /// members.
-    pub fn hold_key_back(&mut self, is_held: bool) {
-        self.set_key_restriction(if is_held {
-            KeyRestriction::PrimaryHeldBack
-        } else {
-            KeyRestriction::Unrestricted
-        });
     }
 
     /// Answers a key query with the result of its [`Effect::Keyring`].

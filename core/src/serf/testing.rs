@@ -12,7 +12,9 @@ use std::time::Duration;
 use super::broadcasts::USER_MESSAGE_TYPE;
 use super::host_keys;
 use super::memory::{InMemoryStore, MemberRecord, PersistedState, Record};
-use super::{Answer, Effect, Event, NodeConfig, Outgoing, QueryUpdateKind, Serf, SwimRequest, Tags, tags};
+use super::{
+    Answer, Effect, Event, NodeConfig, Outgoing, Packet, QueryUpdateKind, Serf, SwimRequest, Tags, tags,
+};
 use crate::addr::RawAddr;
 use crate::swim::delegate::{Contact, Delegate, JoinId};
 use crate::swim::members::{Facts, State};
@@ -148,7 +150,7 @@ impl TestNode {
         }
 
         let mut node = TestNode {
-            serf: Serf::new(config, (*facts_of("me")).clone(), persisted, now),
+            serf: Serf::new(config, 0, (*facts_of("me")).clone(), persisted, now),
             now,
             joins: VecDeque::new(),
             sent: Vec::new(),
@@ -371,6 +373,13 @@ impl TestNode {
 
     fn describe_output(&mut self, output: &Outgoing) -> String {
         match output {
+            Outgoing::Packet(Packet::Send { to, plain, .. }) if plain[0] != USER_MESSAGE_TYPE => {
+                format!("udp {}: SWIM packet of type {}", name_of(*to), plain[0])
+            }
+            Outgoing::Packet(Packet::Send { to, plain, .. }) => {
+                self.describe_sent(&format!("udp {}", name_of(*to)), &plain[1..])
+            }
+            Outgoing::Packet(packet) => format!("{packet:?}"),
             Outgoing::Effect(effect) => self.describe_effect(effect),
             Outgoing::Keys(effect) => format!("keys: {}", self.describe_effect(effect)),
             Outgoing::QueryStatus(status) => {
@@ -396,12 +405,6 @@ impl TestNode {
 
     fn describe_effect(&mut self, effect: &Effect) -> String {
         match effect {
-            Effect::Send { to, plain, .. } if plain[0] != USER_MESSAGE_TYPE => {
-                format!("udp {}: SWIM packet of type {}", name_of(*to), plain[0])
-            }
-            Effect::Send { to, plain, .. } => {
-                self.describe_sent(&format!("udp {}", name_of(*to)), &plain[1..])
-            }
             Effect::Event(event) => describe_event(event),
             Effect::Record(record) => self.store(record.clone()),
             Effect::QueryUpdate(update) => match &update.kind {

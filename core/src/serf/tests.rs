@@ -60,7 +60,7 @@ pub(super) fn node_with_window(persisted: &PersistedState, window: u64) -> Serf 
         records: true,
         ..NodeConfig::new("me", me.socket(), profile, 1)
     };
-    Serf::new(config, (*me).clone(), persisted, NOW)
+    Serf::new(config, 0, (*me).clone(), persisted, NOW)
 }
 
 fn new_node() -> Serf {
@@ -159,7 +159,12 @@ pub(super) fn push_pull(serf: &mut Serf, ltimes: &[u64]) {
 }
 
 fn effects(serf: &mut Serf) -> Vec<Effect> {
-    std::iter::from_fn(|| serf.poll_effect()).collect()
+    let outputs = std::iter::from_fn(|| serf.poll_outgoing());
+    let effects = outputs.filter_map(|output| match output {
+        Outgoing::Effect(effect) | Outgoing::Keys(effect) => Some(effect),
+        _ => None,
+    });
+    effects.collect()
 }
 
 pub(super) fn records(serf: &mut Serf) -> Vec<Record> {
@@ -241,10 +246,9 @@ fn a_request_to_one_member_is_sent_directly_and_not_gossiped() {
     effects(&mut asker);
     let (ltime, id) = asker.send_request(NOW, "n2", b"report".to_vec()).unwrap();
 
-    let sent: Vec<Vec<u8>> = effects(&mut asker)
-        .into_iter()
-        .filter_map(|effect| match effect {
-            Effect::Send { to, plain, .. } => {
+    let sent: Vec<Vec<u8>> = std::iter::from_fn(|| asker.poll_outgoing())
+        .filter_map(|output| match output {
+            Outgoing::Packet(Packet::Send { to, plain, .. }) => {
                 assert_eq!(to, elsewhere.socket());
                 Some(plain)
             }

@@ -38,8 +38,6 @@ mod exchange;
 pub mod failure;
 #[doc(hidden)]
 pub mod formulas;
-#[doc(hidden)]
-pub mod gateway;
 mod gossip;
 mod liveness;
 mod local_health;
@@ -47,7 +45,7 @@ mod machine;
 pub mod measures;
 #[doc(hidden)]
 pub mod members;
-mod path;
+pub(crate) mod path;
 mod pending;
 mod probe;
 pub mod profile;
@@ -130,7 +128,8 @@ struct PeerErrors {
 /// A datagram that tests one path to a member. It carries no incarnation or Lamport time, so it need not wait
 /// until the snapshot is written.
 #[derive(Debug)]
-pub(crate) struct PathTest {
+#[doc(hidden)]
+pub struct PathTest {
     pub by: Egress,
     pub to: SocketAddr,
     pub plain: Vec<u8>,
@@ -138,7 +137,8 @@ pub(crate) struct PathTest {
 
 /// How a datagram leaves this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Egress {
+#[doc(hidden)]
+pub enum Egress {
     /// Through a tunnel if one leads to the destination, otherwise by UDP.
     Any,
     /// By UDP from the gossip socket.

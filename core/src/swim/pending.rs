@@ -124,11 +124,6 @@ pub struct PendingRequests {
     exchanges: BTreeMap<ExchangeId, Exchange>,
 }
 
-// The released name.
-#[doc(hidden)]
-#[allow(unused_imports, reason = "only a released signature has this name")]
-pub use PendingRequests as Questions;
-
 impl PendingRequests {
     /// Allocates a sequence number without registering it, for a ping whose ack does not matter.
     pub fn next_seq_no(&mut self) -> u32 {

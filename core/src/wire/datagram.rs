@@ -37,11 +37,6 @@ pub struct Scratch {
 #[derive(Debug, Default)]
 pub struct MessageBuffer(Vec<Message<'static>>);
 
-// The released name.
-#[doc(hidden)]
-#[allow(unused_imports, reason = "only released signatures have this name")]
-pub use MessageBuffer as Room;
-
 impl Scratch {
     /// The number of decompressed bytes that fit without an allocation.
     pub fn capacity(&self) -> usize {

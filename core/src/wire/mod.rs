@@ -46,11 +46,11 @@ pub mod guest {
 
 pub use alive_fields::AliveFields;
 pub use coordinate::WireCoordinate;
+pub(crate) use datagram::with_message;
 pub use datagram::{
     COMPOUND_BODIES_MAX, DATAGRAM_PLAIN_MAX, Datagram, Scratch, decode_datagram, decode_news,
     encode_compound, finish_datagram, write_datagram,
 };
-pub(crate) use datagram::{MessageBuffer, with_message};
 pub use error::{DecodeError, Fault};
 pub(crate) use failures::{WireFailure, add_failures, failures_in};
 pub use filter::Filter;
@@ -75,7 +75,3 @@ pub use stream::{
     finish_stream,
 };
 pub use tags::{GATEWAY, GUEST, INSIDE, META_MAX, TAGS_MAX, WireTags, decode_tags, encode_tags, has_tag};
-
-// The released name.
-#[doc(hidden)]
-pub use AliveFields as Words;

@@ -70,7 +70,7 @@ pub(super) enum Request {
     SubscribeNameLookups(mpsc::Sender<Vec<Arc<str>>>),
     SubscribeKeyUpdates(mpsc::Sender<KeyUpdate>),
     HostKeyInput(host_keys::Input),
-    NodeInput(Input<'static>),
+    NodeInput(Input),
     KeySummary(oneshot::Sender<Option<KeySummary>>),
     SetEncryptionStep(EncryptionStep),
     KeyringUnlessReplacingKey(oneshot::Sender<Option<Keyring>>),
@@ -328,7 +328,7 @@ impl Handle {
     }
 
     /// Sends an input to the node.
-    pub async fn send_input(&self, input: Input<'static>) -> Result<(), Stopped> {
+    pub async fn send_input(&self, input: Input) -> Result<(), Stopped> {
         self.send(Request::NodeInput(input)).await
     }
 

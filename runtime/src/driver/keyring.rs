@@ -90,7 +90,7 @@ impl KeyManagement {
         let snapshot = config.restored.watch.as_ref().map(|watch| watch.status().path);
         Ok(KeyManagement {
             store: KeyStore::open(
-                &mut config.keyring,
+                &mut config.endpoint.keyring,
                 config.keyring_file.take(),
                 snapshot.as_deref(),
             )?,
@@ -287,6 +287,7 @@ mod tests {
 
     use super::super::{Driver, Handle, RotationHandle, Sockets};
     use super::*;
+    use fyrd_core::endpoint::Config;
     use fyrd_core::node::NodeConfig;
     use fyrd_core::rotation::{self, Doubt};
     use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
@@ -320,9 +321,8 @@ mod tests {
         let profile = Profile::builtin("local").unwrap();
         let node = NodeConfig::new("n1", sockets.local_addr(), profile, 1);
         let mut config = DriverConfig {
-            keyring,
             keyring_file: file,
-            ..DriverConfig::new(node)
+            ..DriverConfig::new(Config::new(node).with_keyring(keyring))
         };
         Driver::new(sockets, &mut config).unwrap()
     }

@@ -27,6 +27,7 @@ mod callers;
 mod config;
 mod counters;
 mod datagrams;
+mod first_address;
 mod handle;
 mod interfaces;
 mod key_events;
@@ -67,8 +68,9 @@ use fyrd_core::serf::{Answer, Command, Event};
 use sockets::UDP_RECEIVE_BUFFER;
 
 pub use callers::{QueryReplies, QueryReply};
-pub use config::{DriverConfig, MissingAddressPolicy};
+pub use config::DriverConfig;
 pub use counters::{DriverCounters, KEY_USAGE_LIMIT, ROTATE_KEY_ADVICE, Traffic};
+pub use first_address::{AddressError, AddressSettings, MissingAddressPolicy};
 pub use fyrd_core::node::Node;
 pub use handle::{CommandError, Handle, KeySummary, Stopped};
 pub use interfaces::OwnAddress;
@@ -193,7 +195,7 @@ impl Driver {
         config.set_bound_port(bound.port());
 
         // A guest accepts datagrams only from the gateway address that it sends to.
-        let is_gateway = matches!(config.nat_mode, NatMode::Gateway(_));
+        let is_gateway = matches!(config.endpoint.nat_mode, NatMode::Gateway(_));
         let sources = is_gateway
             .then(|| source::SourceAddresses::enable_on(&sockets.udp))
             .flatten();
@@ -202,7 +204,7 @@ impl Driver {
         let endpoint = config.create_endpoint(bound)?;
         let (address, addresses) = watch::channel(OwnAddress::of(endpoint.node()));
         let (handle, requests, events) = Handle::new(stats.clone(), keys.store(), addresses, search.clone());
-        let reports_addresses = matches!(config.addresses, Addresses::Local(_));
+        let reports_addresses = matches!(config.endpoint.addresses, Addresses::Local(_));
         let tunnels = Tunnels::new(link_scope, stats.clone());
 
         let driver = Driver {
@@ -213,8 +215,8 @@ impl Driver {
                 link_scope,
                 stream_limiter.clone(),
                 stats.clone(),
-                (endpoint.framing(), config.label.as_str()),
-                config.node.profile.tcp_timeout,
+                (endpoint.framing(), &config.label()),
+                config.endpoint.node.profile.tcp_timeout,
                 tunnels.sender(),
             ),
             endpoint,
@@ -376,7 +378,7 @@ impl Driver {
     }
 
     /// Passes an input to the node, and executes all resulting outputs.
-    fn handle_node_input(&mut self, input: Input<'_>) {
+    fn handle_node_input(&mut self, input: Input) {
         self.endpoint.handle_input(clock::now(), input);
         self.execute_pending_outputs();
     }

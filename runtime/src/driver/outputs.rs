@@ -174,9 +174,6 @@ impl Driver {
 
     pub(super) fn execute_effect(&mut self, effect: Effect) {
         match effect {
-            Effect::Send { .. } | Effect::Exchange { .. } | Effect::Reply { .. } => {
-                unreachable!("the endpoint encrypts all messages")
-            }
             Effect::Event(event) => {
                 self.stream_limiter.handle_event(&event, self.endpoint.node());
                 if let Some(recorder) = &mut self.recorder {

@@ -20,6 +20,7 @@ use super::*;
 use crate::logged::LogCounter;
 use crate::snapshot::Restored;
 use fyrd_core::addr::RawAddr;
+use fyrd_core::endpoint::Config;
 use fyrd_core::endpoint::NatMode;
 use fyrd_core::envelope::Envelope;
 use fyrd_core::node::{Cause, Effect, ExchangeId, Failure, NodeConfig};
@@ -131,15 +132,16 @@ async fn new_driver(setup: Setup) -> (Driver, Handle, String, SocketAddr) {
         addr: RawAddr::V4([127, 0, 0, 1]),
         ..NodeConfig::new(&name, addr, profile, 7)
     };
+    let endpoint = Config::new(node)
+        .with_keyring(setup.key.map(|key| Keyring::new(key.parse().unwrap())))
+        .with_label(setup.label)
+        .with_nat_mode(setup.nat_mode);
     let mut config = DriverConfig {
-        keyring: setup.key.map(|key| Keyring::new(key.parse().unwrap())),
-        label: setup.label.to_owned(),
-        nat_mode: setup.nat_mode,
         restored: Restored {
             recorder: setup.recorder,
             ..Restored::default()
         },
-        ..DriverConfig::new(node)
+        ..DriverConfig::new(endpoint)
     };
 
     let (driver, handle) = Driver::with_limits(sockets, &mut config, setup.limits).unwrap();

@@ -17,6 +17,7 @@ use super::list::PresentedKey;
 use super::list::tests::{add, key};
 use super::*;
 use crate::driver::{Driver, DriverConfig, Sockets};
+use fyrd_core::endpoint::Config;
 use fyrd_core::node::NodeConfig;
 use fyrd_core::serf::{Command, Event, PING_QUERY};
 use fyrd_core::swim::profile::Profile;
@@ -115,9 +116,8 @@ async fn start_pair() -> (Host, Host) {
 fn driver_config(name: &str, addr: SocketAddr, keyring: &Path) -> DriverConfig {
     let node = NodeConfig::new(name, addr, Profile::builtin("lan").unwrap(), 1);
     DriverConfig {
-        keyring: Some(Keyring::new(cluster_key(1))),
         keyring_file: Some(keyring.to_owned()),
-        ..DriverConfig::new(node)
+        ..DriverConfig::new(Config::new(node).with_keyring(Keyring::new(cluster_key(1))))
     }
 }
 

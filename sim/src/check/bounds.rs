@@ -79,7 +79,7 @@ fn bound(table: &str, node: &Node, view: &WorldView<'_>) -> usize {
         // answers. A guest also fetches and answers the streams that wait at its gateway.
         "exchanges" if node.via().is_some() => 32 + STREAMS_PER_MEMBER * names + 2 * STREAMS_PER_GUEST,
         "exchanges" => 32 + STREAMS_PER_MEMBER * names,
-        "streams to guests" => STREAMS_PER_GUEST * node.guest_ports().count(),
+        "streams to guests" => STREAMS_PER_GUEST * node.allocated_ports().count(),
         // The timers of some ended relays and suspicions are still set.
         "swim timers" => 64 + 16 * names + MAX_RELAYS + MAX_ADDRESS_DISPUTES,
         "serf timers" => 64 + 2 * MAX_OWN_QUERIES,

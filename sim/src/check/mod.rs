@@ -41,13 +41,6 @@ pub use secrecy::Sealed;
 pub use stored::{DurableClocks, HandledOnce, Recorded};
 pub use theft::{ManualRekeySucceeds, TrueSuccess};
 
-// The released names.
-#[doc(hidden)]
-pub use {
-    DurableClocks as KeepsWord, EventualAccuracy as LivingStay, FailuresDetected as DeadFail,
-    HostState as Standing, ManualRekeySucceeds as HandWins, MonotonicClocks as NeverBack, WorldView as Sight,
-};
-
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -20,6 +20,7 @@ use fyrd_core::node::memory::Record;
 use fyrd_core::node::{Effect, Input, LocalAddress, StoreStatus};
 use fyrd_core::rotation::Plan;
 use fyrd_core::serf::Event;
+use fyrd_core::serf::Packet;
 use fyrd_core::wire::{
     Ack, Alive, Message, PushNodeState, Scratch, StreamDecoder, StreamMessage, decode_datagram,
     encode_compound,
@@ -167,35 +168,35 @@ pub(super) fn apply_to_addresses(host: &Host, addresses: Vec<LocalAddress>) -> O
 }
 
 /// Applies the host's bugs to a message before the endpoint encrypts it. Returns what is left to send.
-pub(super) fn apply_to_message(faults: &Faults, id: HostId, name: &str, effect: Effect) -> Option<Effect> {
-    match effect {
-        Effect::Send { to, plain, crc } if faults.has(Fault::DropRefutations(id)) => {
+pub(super) fn apply_to_message(faults: &Faults, id: HostId, name: &str, packet: Packet) -> Option<Packet> {
+    match packet {
+        Packet::Send { to, plain, crc } if faults.has(Fault::DropRefutations(id)) => {
             let plain = without_refutations(name, plain, strip_datagram)?;
-            Some(Effect::Send { to, plain, crc })
+            Some(Packet::Send { to, plain, crc })
         }
-        Effect::Send { plain, .. } if faults.has(Fault::SkipRetries(id)) && is_retry(&plain) => None,
-        Effect::Send { to, plain, crc } if faults.has(Fault::StopGossip(id)) => {
+        Packet::Send { plain, .. } if faults.has(Fault::SkipRetries(id)) && is_retry(&plain) => None,
+        Packet::Send { to, plain, crc } if faults.has(Fault::StopGossip(id)) => {
             let plain = filter_datagram(plain, |message| !matches!(message, Message::User(_)))?;
-            Some(Effect::Send { to, plain, crc })
+            Some(Packet::Send { to, plain, crc })
         }
-        Effect::Exchange {
+        Packet::Exchange {
             id: exchange,
             to,
             plain,
             expect_reply,
             timeout,
-        } if faults.has(Fault::DropRefutations(id)) => Some(Effect::Exchange {
+        } if faults.has(Fault::DropRefutations(id)) => Some(Packet::Exchange {
             id: exchange,
             to,
             plain: without_refutations(name, plain, strip_stream)?,
             expect_reply,
             timeout,
         }),
-        Effect::Reply { id: stream, plain } if faults.has(Fault::DropRefutations(id)) => {
+        Packet::Reply { id: stream, plain } if faults.has(Fault::DropRefutations(id)) => {
             let plain = without_refutations(name, plain, strip_stream)?;
-            Some(Effect::Reply { id: stream, plain })
+            Some(Packet::Reply { id: stream, plain })
         }
-        effect => Some(effect),
+        packet => Some(packet),
     }
 }
 

@@ -71,12 +71,12 @@ impl Host {
         let mut plain = None;
         let output = endpoint.poll_filtered(
             || Ok(net.rng.random()),
-            |effect| {
+            |packet| {
                 #[cfg(feature = "campaign")]
-                let effect =
-                    super::fault::apply_to_message(&self.faults, self.id, &self.config.name, effect)?;
-                plain = Plaintext::of(&effect);
-                Some(effect)
+                let packet =
+                    super::fault::apply_to_message(&self.faults, self.id, &self.config.name, packet)?;
+                plain = Some(Plaintext::of(&packet));
+                Some(packet)
             },
         )?;
         Some((output, plain))

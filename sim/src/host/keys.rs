@@ -70,10 +70,6 @@ pub struct RotationRun {
     has_ended: bool,
 }
 
-// The released name.
-#[doc(hidden)]
-pub use RotationRun as Led;
-
 impl RotationRun {
     /// True until the rotation has ended, or its leader has crashed.
     pub fn is_running(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use fyrd_core::endpoint::Config;
 use fyrd_core::node::NodeConfig;
 use fyrd_core::serf::{Answer, Command, Event, JoinTarget, MemberStatus, Tags};
 use fyrd_core::swim::profile::Profile;
@@ -28,10 +29,7 @@ async fn driver(name: &str, key: Option<&str>) -> (Driver, Handle) {
         ..NodeConfig::new(name, sockets.local_addr(), profile(), 7)
     };
     let keyring = key.map(|key| Keyring::new(key.parse().unwrap()));
-    let mut config = DriverConfig {
-        keyring,
-        ..DriverConfig::new(node)
-    };
+    let mut config = DriverConfig::new(Config::new(node).with_keyring(keyring));
     Driver::new(sockets, &mut config).unwrap()
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use fyrd_agent::daemon::config::decode;
 use fyrd_agent::daemon::config::options::Options;
 use fyrd_core::bounds::MAX_MEMBERS;
-use fyrd_core::node::{Input, Node};
+use fyrd_core::node::Node;
 use fyrd_core::serf::lamport::MAX_LTIME;
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
@@ -60,10 +60,10 @@ pub fn profile(input: &[u8]) {
         return;
     };
     for _ in 0..TICKS {
-        while node.poll_effect().is_some() {}
+        while node.poll_outgoing().is_some() {}
         let Some(next) = node.next_deadline() else { return };
         now = now.max(next);
-        node.handle(now, Input::Tick);
+        node.handle_timeout(now);
         let next = node.next_deadline();
         assert!(
             next.is_none_or(|next| next > now),

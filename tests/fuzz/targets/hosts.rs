@@ -8,10 +8,11 @@ use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use fyrd_agent::daemon::parse_report;
 use fyrd_agent::rpc::types::MemberReport;
 use fyrd_core::endpoint::{Config, Endpoint, Link, Output};
-use fyrd_core::node::{CommandId, Effect, Input, NodeConfig};
+use fyrd_core::envelope::Envelope;
+use fyrd_core::node::{CommandId, Effect, NodeConfig};
 use fyrd_core::rotation::{self, Job};
 use fyrd_core::serf::keyring::KeyBytes;
-use fyrd_core::serf::{Answer, Command, PING_QUERY, QueryParams, QueryUpdateKind};
+use fyrd_core::serf::{Answer, Command, PING_QUERY, Packet, QueryParams, QueryUpdateKind};
 use fyrd_core::time::Time;
 use fyrd_core::wire::ext::Request;
 use fyrd_core::wire::{Message, Query, QueryResponse, SerfMessage};
@@ -228,24 +229,25 @@ impl Follower {
             ..Query::default()
         });
         let message = encoded(|out| query.encode(out));
-        let (from, len, messages) = (
-            ([10, 0, 0, 2], 7946).into(),
-            message.len(),
-            &[Message::User(&message)],
-        );
+        let plain = encoded(|out| Message::User(&message).encode(out));
+        let mut envelope = Envelope::new(self.endpoint.keyring().cloned(), Vec::new(), false);
+        let datagram = envelope.close_datagram(&mut || Ok([0; 12]), &plain, false);
+        let mut bytes = datagram.expect("there is a nonce").to_vec();
+        let from = ([10, 0, 0, 2], 7946).into();
         self.endpoint
-            .handle_input(Time::ZERO, Input::Datagram { from, len, messages });
+            .handle_datagram(Time::ZERO, Link::Gossip, from, &mut bytes);
+
         let mut answer = None;
         loop {
             let output = self.endpoint.poll_filtered(
                 || Ok([self.asked as u8; 12]),
-                |effect| {
-                    if let Effect::Send { plain, .. } = &effect
+                |packet| {
+                    if let Packet::Send { plain, .. } = &packet
                         && let Ok(SerfMessage::QueryResponse(response)) = SerfMessage::decode(&plain[1..])
                     {
                         answer = Some(response.payload.to_vec());
                     }
-                    Some(effect)
+                    Some(packet)
                 },
             );
             let input = match output {
@@ -312,9 +314,8 @@ impl Host {
                 .expect("a free port");
             let node = NodeConfig::new("self", sockets.local_addr(), local(), 7);
             let mut config = DriverConfig {
-                keyring: Some(ring),
                 keyring_file: Some(path.clone()),
-                ..DriverConfig::new(node)
+                ..DriverConfig::new(Config::new(node).with_keyring(ring))
             };
             let (running, driver) = Driver::new(sockets, &mut config).expect("a right configuration");
             let identity = Identity {

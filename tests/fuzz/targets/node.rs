@@ -12,7 +12,7 @@ use fyrd_core::node::{
 };
 use fyrd_core::serf::keyring::{self, KeyBytes, KeyOp};
 use fyrd_core::serf::memory::{InMemoryStore, Marks};
-use fyrd_core::serf::{Command, JoinTarget, LookedUp, QueryParams, RetryJoin, Seeds};
+use fyrd_core::serf::{Command, JoinTarget, LookedUp, Outgoing, Packet, QueryParams, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
 use fyrd_core::wire::{
@@ -189,12 +189,9 @@ impl Bench {
                 let Ok(datagram) = decode_datagram(content, &mut scratch) else {
                     return;
                 };
-                let messages = &datagram.messages;
-                self.handle(Input::Datagram {
-                    from,
-                    len: 1400,
-                    messages,
-                });
+                self.node
+                    .handle_datagram(self.now, from, 1400, &datagram.messages);
+                self.drain();
             }
             STREAM => {
                 let mut scratch = Vec::new();
@@ -202,18 +199,15 @@ impl Bench {
                     return;
                 };
                 let id = StreamId(self.steps);
-                self.handle(Input::Stream {
-                    from,
-                    id,
-                    message: &message,
-                });
+                self.node.handle_stream(self.now, from, id, &message);
+                self.drain();
             }
             3 => self.end_exchange(content),
             4 | 5 => self.wait(content),
-            6 if content.is_empty() => self.handle(Input::SendFailed {
-                to: from,
-                reason: "permission denied",
-            }),
+            6 if content.is_empty() => {
+                self.node.handle_send_failed(self.now, from, "permission denied");
+                self.drain();
+            }
             6 => self.dial(content),
             _ => self.command(content),
         }
@@ -231,7 +225,8 @@ impl Bench {
             Err(_) if content.is_empty() => Ok(None),
             Err(error) => Err(Failure::new(cause_of(content), error.to_string())),
         };
-        self.handle(Input::Exchange { id, result });
+        self.node.handle_exchange(self.now, id, result);
+        self.drain();
     }
 
     /// Lets time pass up to the next deadline, or beyond it.
@@ -246,7 +241,8 @@ impl Bench {
         } else {
             self.now + jump
         };
-        self.handle(Input::Tick);
+        self.node.handle_timeout(self.now);
+        self.drain();
         let next = self.node.next_deadline();
         assert!(
             next.is_none_or(|next| next > self.now),
@@ -304,10 +300,11 @@ impl Bench {
             _ => Command::Leave,
         };
         let id = CommandId(self.steps);
-        self.handle(Input::Command { id, command });
+        self.node.handle_command(self.now, id, command);
+        self.drain();
     }
 
-    fn handle(&mut self, input: Input<'_>) {
+    fn handle(&mut self, input: Input) {
         self.node.handle(self.now, input);
         self.drain();
     }
@@ -315,47 +312,65 @@ impl Bench {
     /// Does what the node wants, and looks at it: all that it sends can be read.
     fn drain(&mut self) {
         let mut effects = 0;
-        while let Some(effect) = self.node.poll_effect() {
+        while let Some(output) = self.node.poll_outgoing() {
             effects += 1;
             assert!(effects <= EFFECTS_MAX, "no end of effects");
-            match effect {
-                Effect::Send { plain, .. } => {
-                    assert!(
-                        plain.len() <= self.udp_limit,
-                        "{} bytes in a datagram",
-                        plain.len()
-                    );
-                    let mut scratch = Scratch::default();
-                    let read = decode_datagram(&plain, &mut scratch).expect("a readable datagram");
-                    assert_eq!(read.refused, 0, "{:?}", read.first_refusal);
-                }
-                Effect::Exchange { id, plain, .. } => {
-                    readable(&plain);
-                    self.exchanges.push_back(id);
-                    self.dialled = plain;
-                }
-                Effect::Reply { plain, .. } => readable(&plain),
-                Effect::Keyring { id, op, key } => {
-                    let result = keyring::apply(Some(&mut self.ring), op, &key);
-                    self.node.handle(self.now, Input::Keyring { id, result });
-                }
-                Effect::LookUp(names) => {
-                    let looked_up = names.into_iter().map(look_up).collect();
-                    self.node.handle(self.now, Input::LookedUp(looked_up));
-                }
-                Effect::Record(record) => self.store.apply(record),
-                Effect::Commit(commit) => {
-                    self.store.mark(commit.marks);
-                    self.leaves |= commit.left;
-                    let status = StoreStatus::Stored(commit.number);
-                    self.node.handle(self.now, Input::Store(status));
-                }
-                Effect::Event(_)
-                | Effect::QueryUpdate(_)
-                | Effect::Answer { .. }
-                | Effect::JoinFailed { .. }
-                | Effect::LostName => {}
+            match output {
+                Outgoing::Packet(packet) => self.send(packet),
+                Outgoing::PathTest(test) => self.send(Packet::Send {
+                    to: test.to,
+                    plain: test.plain,
+                    crc: false,
+                }),
+                Outgoing::Effect(effect) | Outgoing::Keys(effect) => self.execute(effect),
+                Outgoing::HostKeys(_) | Outgoing::QueryStatus(_) => {}
             }
+        }
+    }
+
+    fn send(&mut self, packet: Packet) {
+        match packet {
+            Packet::Send { plain, .. } => {
+                assert!(
+                    plain.len() <= self.udp_limit,
+                    "{} bytes in a datagram",
+                    plain.len()
+                );
+                let mut scratch = Scratch::default();
+                let read = decode_datagram(&plain, &mut scratch).expect("a readable datagram");
+                assert_eq!(read.refused, 0, "{:?}", read.first_refusal);
+            }
+            Packet::Exchange { id, plain, .. } => {
+                readable(&plain);
+                self.exchanges.push_back(id);
+                self.dialled = plain;
+            }
+            Packet::Reply { plain, .. } => readable(&plain),
+        }
+    }
+
+    fn execute(&mut self, effect: Effect) {
+        match effect {
+            Effect::Keyring { id, op, key } => {
+                let result = keyring::apply(Some(&mut self.ring), op, &key);
+                self.node.handle(self.now, Input::Keyring { id, result });
+            }
+            Effect::LookUp(names) => {
+                let looked_up = names.into_iter().map(look_up).collect();
+                self.node.handle(self.now, Input::LookedUp(looked_up));
+            }
+            Effect::Record(record) => self.store.apply(record),
+            Effect::Commit(commit) => {
+                self.store.mark(commit.marks);
+                self.leaves |= commit.left;
+                let status = StoreStatus::Stored(commit.number);
+                self.node.handle(self.now, Input::Store(status));
+            }
+            Effect::Event(_)
+            | Effect::QueryUpdate(_)
+            | Effect::Answer { .. }
+            | Effect::JoinFailed { .. }
+            | Effect::LostName => {}
         }
     }
 

@@ -30,7 +30,7 @@ pub(super) async fn start(
     signals: &mut Signals,
     reload: impl Fn(),
 ) -> Result<Option<Checks>, Problem> {
-    let NodeConfig { name, tags, .. } = &mut setup.driver.node;
+    let NodeConfig { name, tags, .. } = &mut setup.driver.endpoint.node;
     if setup.tags_file.is_none()
         && let Some(path) = setup.snapshot.as_deref()
         && let Some(reason) = read_drain(path, name)?

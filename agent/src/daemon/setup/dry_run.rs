@@ -20,6 +20,7 @@ use crate::rpc::dial::UNIX_PREFIX;
 use crate::secret::Secret;
 use fyrd_core::endpoint::Addresses;
 use fyrd_runtime::address;
+use fyrd_runtime::driver::AddressError;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::Preview;
 
@@ -75,20 +76,21 @@ fn create_node(mut setup: Setup, findings: &mut Findings) -> Result<(), Problem>
         readiness::check_room_for_unready(&setup.node().tags)?;
     }
 
-    // The snapshot may be large, and matters only on a host without an address.
-    if own_address::choose(&mut setup, false).is_err() {
-        let snapshot = setup.snapshot.as_deref();
-        let remembers = snapshot.is_some_and(|path| Preview::read(path, setup.node()).has_members_to_rejoin);
-        own_address::choose(&mut setup, remembers)?;
+    let snapshot = setup.snapshot.clone();
+    let chosen = own_address::choose(&mut setup, |node| {
+        Ok(snapshot.is_some_and(|path| Preview::read(&path, node).has_members_to_rejoin))
+    });
+    if let Err(AddressError::Missing(problem)) = chosen {
+        return Err(problem);
     }
 
-    let has_any = matches!(&setup.driver.addresses, Addresses::Local(list) if !list.is_empty());
+    let has_any = matches!(&setup.driver.endpoint.addresses, Addresses::Local(list) if !list.is_empty());
     let has_chosen = !setup.node().addr.ip().to_canonical().is_unspecified();
     match &setup.interface {
         Some(name) if setup.bind.ip().is_unspecified() => findings.warn([format!(
             "Warning: the interface '{name}' is missing or has no address; the agent will wait for one"
         )]),
-        _ if has_chosen || has_any && setup.driver.is_encrypted() => {}
+        _ if has_chosen || has_any && setup.driver.endpoint.is_encrypted() => {}
         _ => findings.warn([NO_ADDRESS_WARNING]),
     }
 

@@ -38,6 +38,7 @@ use crate::secret::Secret;
 use crate::templates::Spec;
 use findings::Severity::{Invalid, PreventsStartup};
 use findings::{CheckMode, Findings};
+use fyrd_core::endpoint::{Config, NatMode};
 use fyrd_core::node::{GatewayLimits, NodeConfig, SiteSettings, limits};
 use fyrd_core::serf::Tags;
 use fyrd_core::swim::profile::Profile;
@@ -137,12 +138,6 @@ pub struct Setup {
     pub interface: Option<String>,
     /// The address to announce, if it differs from the bound address.
     pub advertise: Option<SocketAddr>,
-    /// The address to advertise within this host's site (`advertise_site`), and the tag that names the site.
-    pub site_advertise: Option<(SocketAddr, String)>,
-    /// The ports and the rate limit for relayed hosts, if this host is a gateway (relay).
-    pub gateway: Option<GatewayLimits>,
-    /// The settings for failure detection within a site, if `site_tag` is set.
-    pub site: Option<SiteSettings>,
     /// The configuration of the node, with its keys and label.
     pub driver: DriverConfig,
     /// The path of the snapshot, if there is one.
@@ -218,30 +213,30 @@ impl Setup {
         let advertise = advertise?;
         let (tags, tag_layers) = tags?;
         let node = node_config(&options, tags, bind, profile?, seed?)?;
-        let step = options.encryption_step().ok()?;
+        let mut endpoint = Config::new(node)
+            .with_keyring(stored?.or(key?.map(Keyring::new)))
+            .with_label(options.label.as_str())
+            .with_replay_window(replay_window)
+            .with_nat_mode(nat_mode(&options)?)
+            .with_site(site?);
+        endpoint.encryption_step = options.encryption_step().ok()?;
+        endpoint.inside_address = site_addr?;
+
         let link = address::link_local_address(&options.interface);
         let path = |text: &str| Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty());
         options.encrypt_key = Secret::default();
 
         Some(Setup {
-            gateway: options.gateway.then_some(GatewayLimits {
-                ports: options::parse_gateway_ports(&options.gateway_ports).ok()?,
-                rate: limit_to_usize(options.gateway_rate) as u64,
-            }),
-            site: site?,
-            site_advertise: site_addr?,
             reloadable,
             mdns: mdns_settings(&options),
             http: http?,
             dns: dns?,
             driver: DriverConfig {
                 link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise).chain(link)),
-                keyring: stored?.or(key?.map(Keyring::new)),
-                encryption_step: step,
                 keyring_file: path(&options.keyring_file),
-                label: options.label.clone(),
-                replay_window,
-                ..DriverConfig::new(node)
+                has_seeds: !options.start_join.is_empty() || !options.retry_join.is_empty(),
+                uses_mdns: !options.discover.is_empty(),
+                ..DriverConfig::new(endpoint)
             },
             bind,
             interface: Some(options.interface.clone()).filter(|name| !name.is_empty() && is_wildcard),
@@ -255,7 +250,7 @@ impl Setup {
 
     /// The configuration of the node.
     pub fn node(&self) -> &NodeConfig {
-        &self.driver.node
+        &self.driver.endpoint.node
     }
 }
 
@@ -311,6 +306,20 @@ fn node_config(
         replay: options.replay_on_join,
         compress: options.enable_compression != Some(false),
         ..NodeConfig::new(&options.node_name, bind, profile, seed)
+    })
+}
+
+fn nat_mode(options: &Options) -> Option<NatMode> {
+    if options.gateway {
+        return Some(NatMode::Gateway(GatewayLimits {
+            ports: options::parse_gateway_ports(&options.gateway_ports).ok()?,
+            rate: limit_to_usize(options.gateway_rate) as u64,
+        }));
+    }
+    Some(match options.via.as_str() {
+        "" => NatMode::Auto,
+        options::NO_GATEWAY => NatMode::Off,
+        _ => NatMode::Guest(None),
     })
 }
 
@@ -580,7 +589,7 @@ mod tests {
         );
         assert_eq!(node.profile, Profile::builtin("lan").unwrap());
         assert!(node.resolve_name_conflicts && !node.disable_coordinates);
-        assert!(!node.name.is_empty() && setup.driver.keyring.is_none());
+        assert!(!node.name.is_empty() && setup.driver.endpoint.keyring.is_none());
     }
 
     #[test]
@@ -669,7 +678,7 @@ mod tests {
         );
         assert_eq!(node.tags.get("role").map(String::as_str), Some("web"));
         assert!(node.disable_coordinates && !node.resolve_name_conflicts && !node.compress);
-        assert_eq!(setup.driver.keyring.as_ref().map(Keyring::len), Some(1));
+        assert_eq!(setup.driver.endpoint.keyring.as_ref().map(Keyring::len), Some(1));
         let advertise = setup.advertise.map(|addr| addr.to_string());
         assert_eq!(advertise.as_deref(), Some("10.1.2.3:7946"));
     }

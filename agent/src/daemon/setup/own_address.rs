@@ -6,32 +6,34 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::Setup;
+use fyrd_core::node::NodeConfig;
 use fyrd_runtime::address::local::Scope;
-use fyrd_runtime::driver::MissingAddressPolicy;
-use fyrd_runtime::problem::Problem;
+use fyrd_runtime::driver::{AddressError, AddressSettings, MissingAddressPolicy};
+use fyrd_runtime::snapshot::OpenError;
 
 /// The interval at which a waiting agent looks for an address before its first join.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Sets the address that the node advertises first, and returns the address to bind to.
-pub(crate) fn choose(setup: &mut Setup, snapshot_has_members: bool) -> Result<SocketAddr, Problem> {
-    let policy = if snapshot_has_members || super::always_waits_for_address(&setup.options) {
+pub(crate) fn choose(
+    setup: &mut Setup,
+    has_stored_members: impl FnOnce(&NodeConfig) -> Result<bool, OpenError>,
+) -> Result<SocketAddr, AddressError> {
+    let if_missing = if super::always_waits_for_address(&setup.options) {
         MissingAddressPolicy::Wait
     } else if setup.options.start_join.is_empty() {
         MissingAddressPolicy::Fail
     } else {
         MissingAddressPolicy::AllowPublic
     };
-    let interface = setup.interface.as_deref();
-    if let Some(name) = interface
-        && policy != MissingAddressPolicy::Wait
-        && setup.bind.ip().is_unspecified()
-    {
-        (setup.bind, _) = super::bind_addr_on_interface(setup.bind, name)?;
-    }
-    setup
-        .driver
-        .set_dynamic_address((setup.bind, interface), setup.advertise, policy)
+    let settings = AddressSettings {
+        bind: setup.bind,
+        interface: setup.interface.as_deref(),
+        advertise: setup.advertise,
+        follows_network: true,
+        if_missing,
+    };
+    setup.driver.choose_address(settings, has_stored_members)
 }
 
 /// Waits for an IP address, for an agent that has started before its host has one.

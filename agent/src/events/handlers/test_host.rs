@@ -47,7 +47,8 @@ impl TestHost {
             _ => &[],
         };
         let node = TestNode::start(name, failed, |config| {
-            config.restored = Restored::open(Some(&directory.path().join("snapshot")), &config.node).unwrap();
+            config.restored =
+                Restored::open(Some(&directory.path().join("snapshot")), &config.endpoint.node).unwrap();
             config.has_seeds = cluster == ClusterState::Unreachable;
             snapshot = config.restored.watch.clone();
         });

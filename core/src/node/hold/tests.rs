@@ -33,7 +33,7 @@ impl Fixture {
 
     /// Passes the effects of one input through the hold. Returns a short description of each one that
     /// comes out.
-    fn step(&mut self, effects: Vec<Effect>) -> Vec<String> {
+    fn step(&mut self, effects: Vec<Outgoing>) -> Vec<String> {
         let event = |event| Marks {
             event,
             ..Marks::default()
@@ -47,20 +47,20 @@ impl Fixture {
 
         let mut out = Vec::new();
         for effect in effects {
-            out.extend(self.hold.filter_effect(effect));
+            out.extend(self.hold.filter(effect));
         }
         out.splice(0..0, std::iter::from_fn(|| self.hold.poll_released()));
-        out.extend(std::iter::from_fn(|| self.hold.poll_commit()));
+        out.extend(std::iter::from_fn(|| self.hold.poll_commit()).map(Outgoing::Effect));
 
         let mut shown = Vec::new();
         for effect in out {
             match effect {
-                Effect::Commit(commit) => self.commit = commit,
-                Effect::Send { plain, .. } => shown.push(String::from_utf8(plain).unwrap()),
-                Effect::Reply { id, .. } => shown.push(format!("reply {}", id.0)),
-                Effect::Exchange { id, .. } => shown.push(format!("dial {}", id.0)),
-                Effect::Answer { id, .. } => shown.push(format!("done {}", id.0)),
-                Effect::Record(_) => shown.push("record".to_owned()),
+                Outgoing::Effect(Effect::Commit(commit)) => self.commit = commit,
+                Outgoing::Packet(Packet::Send { plain, .. }) => shown.push(String::from_utf8(plain).unwrap()),
+                Outgoing::Packet(Packet::Reply { id, .. }) => shown.push(format!("reply {}", id.0)),
+                Outgoing::Packet(Packet::Exchange { id, .. }) => shown.push(format!("dial {}", id.0)),
+                Outgoing::Effect(Effect::Answer { id, .. }) => shown.push(format!("done {}", id.0)),
+                Outgoing::Effect(Effect::Record(_)) => shown.push("record".to_owned()),
                 other => panic!("{other:?}"),
             }
         }
@@ -97,33 +97,36 @@ impl Fixture {
     }
 }
 
-fn send(text: &str) -> Effect {
-    Effect::Send {
+fn send(text: &str) -> Outgoing {
+    Packet::Send {
         to: ([127, 0, 0, 1], 1).into(),
         plain: text.into(),
         crc: false,
     }
+    .into()
 }
 
-fn reply(id: u64) -> Effect {
-    Effect::Reply {
+fn reply(id: u64) -> Outgoing {
+    Packet::Reply {
         id: StreamId(id),
         plain: Vec::new(),
     }
+    .into()
 }
 
-fn dial(id: u64) -> Effect {
-    Effect::Exchange {
+fn dial(id: u64) -> Outgoing {
+    Packet::Exchange {
         id: ExchangeId(id),
         to: ([127, 0, 0, 1], 1).into(),
         plain: Vec::new(),
         expect_reply: true,
         timeout: Duration::ZERO,
     }
+    .into()
 }
 
-fn forget_member(name: &str) -> Effect {
-    Effect::Record(Record::ForgetMember(name.into()))
+fn forget_member(name: &str) -> Outgoing {
+    Effect::Record(Record::ForgetMember(name.into())).into()
 }
 
 const NOTHING: [&str; 0] = [];
@@ -158,7 +161,7 @@ fn deferred_member_records_are_included_in_any_urgent_commit() {
         Fixture::receive_and_forward,
         |fixture| fixture.settle(1),
         |fixture| fixture.step(vec![reply(1)]),
-        |fixture| fixture.step(vec![Effect::Record(Record::Query((1, 1)))]),
+        |fixture| fixture.step(vec![Effect::Record(Record::Query((1, 1))).into()]),
         |fixture| {
             fixture.hold.begin_leave();
             fixture.step(Vec::new())
@@ -362,7 +365,7 @@ fn member_changes_are_not_recorded_after_a_leave() {
         "{left:?}"
     );
     let query = Effect::Record(Record::Query((1, 1)));
-    assert_eq!(fixture.step(vec![query, forget_member("c")]), ["record"]);
+    assert_eq!(fixture.step(vec![query.into(), forget_member("c")]), ["record"]);
     assert!(fixture.commit.number == 2 && fixture.commit.left);
     // A rebuilt store still gets the members, because the node may rejoin them after a restart.
     fixture.hold.handle_store(StoreStatus::WantsEverything);
@@ -451,7 +454,10 @@ fn a_request_for_the_full_state_releases_all_delayed_output() {
 fn sent_clocks_do_not_count_as_persisted_with_a_failed_or_missing_store() {
     let mut fixture = in_large_cluster();
     fixture.handle_store(StoreStatus::Fails);
-    assert_eq!(fixture.step(vec![Effect::Record(Record::Query((1, 1)))]), NOTHING);
+    assert_eq!(
+        fixture.step(vec![Effect::Record(Record::Query((1, 1))).into()]),
+        NOTHING
+    );
     assert!(!fixture.hold.are_sent_clocks_stored());
     assert!(!OutputHold::new(false, Marks::default(), Time::ZERO).are_sent_clocks_stored());
 }

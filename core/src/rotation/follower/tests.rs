@@ -3,11 +3,11 @@
 //! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key*, *order* and *withdrawal*.
 
 use super::*;
-use crate::node::{self, Effect, Node, NodeConfig, StoreStatus};
+use crate::node::{self, Node, NodeConfig, StoreStatus};
 use crate::rotation::testing::*;
 use crate::rotation::{Cause, Command, Input, Plan, Progress};
 use crate::serf::keyring::{KeyRestriction, MissedPrimaryKeyChange};
-use crate::serf::{INTERNAL_PREFIX, Outgoing};
+use crate::serf::{INTERNAL_PREFIX, Outgoing, Packet};
 use crate::wire::rotation::RotationRequest;
 use crate::wire::{Message, Query, SerfMessage};
 
@@ -445,9 +445,9 @@ fn the_response_to_a_gossiped_key_query_waits_for_the_snapshot_commit() {
         let is_answered_after_commit = |host: &mut Host, number| {
             host.node
                 .handle(host.now, node::Input::Store(StoreStatus::Stored(number)));
-            let effects = std::iter::from_fn(|| host.node.poll_effect());
+            let effects = std::iter::from_fn(|| host.node.poll_outgoing());
             effects
-                .filter(|effect| matches!(effect, Effect::Send { .. }))
+                .filter(|effect| matches!(effect, Outgoing::Packet(Packet::Send { .. })))
                 .count()
                 > 0
         };

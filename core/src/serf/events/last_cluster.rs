@@ -56,12 +56,18 @@ pub(super) struct LastCluster {
     first_event_at: Option<Time>,
 }
 
-/// Facts about the last run that [`PersistedState`] lacks: whether its primary key differs, and the members that it
-/// has left. [`Config`](crate::endpoint::Config) describes the fields.
+/// Facts about the last run that [`PersistedState`] lacks.
+#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LastRun {
+pub struct LastRun {
+    /// True if the keyring lacks the last run's primary key, or only one of the two runs is encrypted. The member
+    /// may then be in a different cluster, so it forwards none of its restored user events.
     pub has_other_key: bool,
+    /// True if the restored state is this member's own, and comes from a run whose key is in this keyring. Only then
+    /// does a member without restored peers forward its restored user events.
     pub has_same_key: bool,
+    /// The members that were not restored, because the last run left their cluster gracefully. If the member joins
+    /// them again, it forwards the user events that they have missed.
     pub former_members: Vec<Arc<str>>,
 }
 

@@ -33,7 +33,7 @@ mod sent;
 
 use tracing::debug;
 
-pub(crate) use last_cluster::LastRun;
+pub use last_cluster::LastRun;
 pub(super) use last_cluster::PeerState;
 pub use order::HELD_EVENT_BYTES_MAX;
 pub(super) use remembered::WireRing;

@@ -9,6 +9,7 @@ mod sending;
 use std::time::Duration;
 
 use super::*;
+use crate::serf::Outgoing;
 use crate::serf::tests::{NOW, delivered_ltimes, encoded, event, facts, gossip, node_with_window};
 use crate::serf::{Effect, Event, Serf};
 use crate::swim::delegate::Delegate;
@@ -39,8 +40,8 @@ fn user_event<'a>(ltime: u64, name: &'a str, payload: &'a [u8], coalesce: bool) 
 /// The coalescing flags of the user events that the node has delivered since the last call.
 fn coalescing_flags(serf: &mut Serf) -> Vec<bool> {
     let mut flags = Vec::new();
-    while let Some(effect) = serf.poll_effect() {
-        if let Effect::Event(event) = effect
+    while let Some(effect) = serf.poll_outgoing() {
+        if let Outgoing::Effect(Effect::Event(event)) = effect
             && let Event::User { coalesce, .. } = *event
         {
             flags.push(coalesce);

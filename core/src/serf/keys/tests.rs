@@ -176,7 +176,9 @@ fn a_key_list_is_truncated_to_the_response_size_limit() {
         ),
     ] {
         let mut node = cluster(&["a"]);
-        node.serf.hold_key_back(is_held);
+        if is_held {
+            node.serf.set_key_restriction(KeyRestriction::PrimaryHeldBack);
+        }
         receive(&mut node, &key_query(LIST, FLAG_STATUS | flags));
         node.take();
 
@@ -302,7 +304,7 @@ fn key_messages_are_not_forwarded_while_a_new_key_is_kept_secret() {
     let mut node = cluster(&["a", "b"]).ignoring(&["keys", "query"]);
     receive(&mut node, &key_query(LIST, 0));
     node.receive(SerfMessage::Query(query_from_a(6, "load")));
-    node.serf.hold_key_back(true);
+    node.serf.set_key_restriction(KeyRestriction::PrimaryHeldBack);
     node.serf.drop_key_broadcasts();
     node.receive(SerfMessage::Query(query_from_a(7, LIST)));
     node.receive(SerfMessage::Relay(Relay {

@@ -19,33 +19,23 @@ pub struct CommandId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyringId(pub(in crate::serf) QueryKey);
 
-/// An entry of the node's output queue. The public [`Effect`] cannot gain variants, so newer kinds of output
-/// are variants of this type. The [endpoint](crate::endpoint) converts each to its own output type.
+/// An entry of the node's output queue. The [endpoint](crate::endpoint) converts each to its own output type.
+#[doc(hidden)]
 #[derive(Debug)]
-pub(crate) enum Outgoing {
+pub enum Outgoing {
+    /// A message to a peer.
+    Packet(Packet),
+    /// Work for the endpoint's caller.
     Effect(Effect),
     /// An effect for the [key manager](crate::rotation). If the endpoint has none, its caller gets the
     /// effect.
     Keys(Effect),
+    /// A datagram that must take a particular path.
     PathTest(PathTest),
+    /// Work for the exchange of host keys.
     HostKeys(host_key_events::Event),
+    /// A member's reason for not responding to a query.
     QueryStatus(QueryStatus),
-}
-
-impl Outgoing {
-    /// Converts the output for a caller that drives the node without an endpoint. `None` if it has no such
-    /// form.
-    pub fn into_effect(self) -> Option<Effect> {
-        match self {
-            Outgoing::Effect(effect) | Outgoing::Keys(effect) => Some(effect),
-            Outgoing::PathTest(PathTest { to, plain, .. }) => Some(Effect::Send {
-                to,
-                plain,
-                crc: false,
-            }),
-            _ => None,
-        }
-    }
 }
 
 impl From<Effect> for Outgoing {
@@ -54,23 +44,28 @@ impl From<Effect> for Outgoing {
     }
 }
 
-/// An I/O request from the node to its caller, the driver.
+impl From<Packet> for Outgoing {
+    fn from(packet: Packet) -> Outgoing {
+        Outgoing::Packet(packet)
+    }
+}
+
+/// A message to a peer, which the endpoint has yet to compress, encrypt and label.
+#[doc(hidden)]
 #[derive(Debug)]
-pub enum Effect {
-    /// Send a datagram. `plain` is a single message or a compound. The driver has to compress it (if
-    /// compression is on and makes it smaller), add the checksum if `crc` is set, encrypt it, and add the
-    /// label.
+pub enum Packet {
+    /// Send a datagram. `plain` is a single message or a compound.
     Send {
         /// The destination.
         to: SocketAddr,
         /// The encoded message or compound.
         plain: Vec<u8>,
-        /// True if the driver has to add a checksum: the receiver supports checksums, and memberlist would
+        /// True if the endpoint has to add a checksum: the receiver supports checksums, and memberlist would
         /// add one to this kind of message (docs/internals/protocol.md#a6-crc).
         crc: bool,
     },
-    /// Open a stream, send `plain`, which the driver compresses and encrypts, and read the answer if one is
-    /// expected. The result comes back as [`Input::Exchange`](crate::node::Input::Exchange).
+    /// Open a stream, send `plain`, and read the answer if one is expected. The result goes to
+    /// [`Node::handle_exchange`](crate::node::Node::handle_exchange).
     Exchange {
         /// The id that the driver returns with the result.
         id: ExchangeId,
@@ -90,6 +85,11 @@ pub enum Effect {
         /// One encoded stream message.
         plain: Vec<u8>,
     },
+}
+
+/// Work for the caller that does not concern the network.
+#[derive(Debug)]
+pub enum Effect {
     /// Deliver an event to event handlers and other subscribers.
     Event(Arc<Event>),
     /// Deliver a response, an acknowledgement, or the end of a query that this node has sent.

@@ -27,10 +27,6 @@ pub struct PersistedState {
     pub queries: Vec<QueryKey>,
 }
 
-// The released name.
-#[doc(hidden)]
-pub use PersistedState as Memory;
-
 impl PersistedState {
     /// Forgets the other members, and returns their names.
     ///
@@ -144,10 +140,6 @@ pub struct InMemoryStore {
     events: BTreeMap<(u64, u32), SeenEvent>,
     queries: BTreeSet<QueryKey>,
 }
-
-// The released name.
-#[doc(hidden)]
-pub use InMemoryStore as Keeper;
 
 impl InMemoryStore {
     /// Applies the clocks of a commit.

@@ -7,8 +7,8 @@ pub mod keyring;
 pub mod memory;
 mod no_answer;
 
-pub(crate) use effect::Outgoing;
 pub use effect::{CommandId, Effect, KeyringId};
+pub use effect::{Outgoing, Packet};
 pub use no_answer::{NoAnswer, QueryStatus};
 
 use std::collections::BTreeMap;

@@ -48,10 +48,6 @@ pub struct QueueHandle {
     number: Option<NonZeroU32>,
 }
 
-// The released name.
-#[doc(hidden)]
-pub use QueueHandle as Spot;
-
 impl QueueHandle {
     /// Returns true if this handle refers to the message.
     fn refers_to(self, item: &Item) -> bool {
@@ -68,10 +64,6 @@ pub struct MessageSelection {
     /// Which of several gossip targets the packet is for; `None` if it does not matter.
     pub lane: Option<Lane>,
 }
-
-// The released name.
-#[doc(hidden)]
-pub use MessageSelection as Pace;
 
 /// A subset of a message's transmissions. The first ones go out in waves, which is gossip sent at once; the
 /// rest go out in the regular gossip rounds.

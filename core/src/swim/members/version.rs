@@ -12,10 +12,6 @@ pub struct NodeVersions<'a> {
     pub alive: bool,
 }
 
-// The released name.
-#[doc(hidden)]
-pub use NodeVersions as Speaker;
-
 /// Returns true if two nodes can be in one cluster: each must speak versions that the other understands.
 pub fn understand(a: &[u8; 6], b: &[u8; 6]) -> bool {
     let speaks = |a: &[u8; 6], b: &[u8; 6]| (b[0]..=b[1]).contains(&a[2]) && (b[3]..=b[4]).contains(&a[5]);

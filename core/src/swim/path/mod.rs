@@ -31,7 +31,6 @@ pub mod gateway;
 pub mod guest;
 mod inputs;
 pub mod local;
-pub mod need;
 mod tunnel;
 
 use super::Context;

@@ -68,10 +68,6 @@ pub struct ProbePace {
     pub suspicion_mult: u32,
 }
 
-// The released name.
-#[doc(hidden)]
-pub use ProbePace as Pace;
-
 /// A node's site settings: the tag that names its site, and the timing within the site.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SiteSettings {

@@ -1,7 +1,7 @@
 //! Tests of a [gateway](crate::driver) whose guests connect to it through TCP tunnels.
 
 use super::*;
-use fyrd_core::swim::gateway::GatewayLimits;
+use fyrd_core::node::GatewayLimits;
 use fyrd_core::wire::Message;
 use fyrd_core::wire::guest::{CARRIER, GuestMessage, Visit, Welcome};
 

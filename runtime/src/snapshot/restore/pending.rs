@@ -44,27 +44,22 @@ impl PendingSnapshot {
         Ok(PendingSnapshot(Stage::Open(Box::new(restored))))
     }
 
-    /// Like [`Restored::has_members_to_rejoin`].
-    pub fn has_members_to_rejoin(&self) -> bool {
-        match &self.0 {
-            Stage::Unopened { preview, .. } => preview.has_members_to_rejoin,
-            Stage::Open(restored) => restored.has_members_to_rejoin(),
-        }
-    }
-
-    /// True if the store has members that the log lacks, as after a crash between the two writes. This may open the
-    /// snapshot, so call it only if the start would otherwise fail for lack of an address.
+    /// Like [`Restored::has_members_to_rejoin`]. The store may have members that the log lacks, as after a crash between
+    /// the two writes. This may thus open the snapshot, so call it only if the start would otherwise fail for lack of an
+    /// address.
     ///
     /// # Errors
     /// Like [`Restored::open`].
-    pub fn find_members_in_store(&mut self, node: &NodeConfig) -> Result<bool, OpenError> {
-        match &self.0 {
-            Stage::Unopened { path, preview } if preview.may_lack_members => {
-                self.0 = Stage::Open(Box::new(Restored::open(Some(path), node)?));
-                Ok(self.has_members_to_rejoin())
-            }
-            _ => Ok(false),
+    pub fn find_members_to_rejoin(&mut self, node: &NodeConfig) -> Result<bool, OpenError> {
+        if let Stage::Unopened { path, preview } = &self.0
+            && preview.may_lack_members
+        {
+            self.0 = Stage::Open(Box::new(Restored::open(Some(path), node)?));
         }
+        Ok(match &self.0 {
+            Stage::Unopened { preview, .. } => preview.has_members_to_rejoin,
+            Stage::Open(restored) => restored.has_members_to_rejoin(),
+        })
     }
 
     /// Opens the snapshot, unless it is open already. Call this once all sockets are open.

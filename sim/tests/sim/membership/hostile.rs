@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use fyrd_core::bounds::{MAX_INCARNATION, MAX_MEMBERS, MAX_RELAYS};
-use fyrd_core::node::{Input, Node};
+use fyrd_core::node::{Effect, Node};
+use fyrd_core::serf::Outgoing;
 use fyrd_core::serf::{
     Answer, Command, EVENT_RING_BYTES_MAX, MAX_OPEN_QUERIES, MemberEventKind, MemberStatus,
 };
@@ -492,21 +493,14 @@ fn forged_members_cannot_exceed_the_member_limit() {
                 from: "n9",
             });
             let messages = [alive, dead];
-            node.handle(
-                now,
-                Input::Datagram {
-                    from: attacker_addr(),
-                    len: 1400,
-                    messages: &messages,
-                },
-            );
-            while node.poll_effect().is_some() {}
+            node.handle_datagram(now, attacker_addr(), 1400, &messages);
+            while node.poll_outgoing().is_some() {}
         }
         // Long enough for the node list to purge its dead, so that it takes new ones.
         for _ in 0..50 {
             now += secs(1);
-            node.handle(now, Input::Tick);
-            while node.poll_effect().is_some() {}
+            node.handle_timeout(now);
+            while node.poll_outgoing().is_some() {}
         }
     }
 
@@ -521,22 +515,15 @@ fn forged_members_cannot_exceed_the_member_limit() {
 fn new_events_and_queries_are_still_delivered_when_a_flood_fills_their_buffers() {
     let (world, mut node) = lone_node();
     let now = world.now();
-    while node.poll_effect().is_some() {}
+    while node.poll_outgoing().is_some() {}
     let mut deliver = |message: &SerfMessage<'_>| {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         let messages = [Message::User(&bytes)];
-        node.handle(
-            now,
-            Input::Datagram {
-                from: attacker_addr(),
-                len: 1400,
-                messages: &messages,
-            },
-        );
+        node.handle_datagram(now, attacker_addr(), 1400, &messages);
         let mut events = 0;
-        while let Some(effect) = node.poll_effect() {
-            events += usize::from(matches!(effect, fyrd_core::node::Effect::Event(_)));
+        while let Some(effect) = node.poll_outgoing() {
+            events += usize::from(matches!(effect, Outgoing::Effect(Effect::Event(_))));
         }
         events
     };

@@ -456,7 +456,7 @@ fn a_guest_without_a_port_takes_over_another_guests_spare() {
         world.make_gateway(hosts[1], 1);
         world.join_without_replay(hosts[1], hosts[2]);
         world.run_for(secs(30));
-        assert_eq!(world.node(hosts[1]).guest_ports().count(), 1, "seed {seed}");
+        assert_eq!(world.node(hosts[1]).allocated_ports().count(), 1, "seed {seed}");
         let second = world.add_guest("second", hosts[1], nat_address(2));
         world.join_without_replay(second, hosts[1]);
         let all = [&hosts[..], &[laptop]].concat();

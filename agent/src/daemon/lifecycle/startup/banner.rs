@@ -17,7 +17,7 @@ pub(super) fn print_banner(setup: &Setup, encrypted: bool, console: &Console) {
         setup.options.rpc_addr
     ));
     console.detail(&format!("                  Encrypted: {encrypted}"));
-    let label = &setup.driver.label;
+    let label = &setup.options.label;
     if !label.is_empty() {
         console.detail(&format!("                      Label: '{label}'"));
     }

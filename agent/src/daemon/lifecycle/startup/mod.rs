@@ -38,6 +38,7 @@ use crate::rpc::server;
 #[cfg(target_os = "linux")]
 use crate::scripts::orphans;
 use banner::print_banner;
+use fyrd_runtime::driver::AddressError;
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::panics::supervise;
 use fyrd_runtime::problem::Problem;
@@ -113,15 +114,11 @@ async fn open_components(
     };
 
     // The address to announce is chosen first, so that no socket is opened if there is none.
-    let mut bind = own_address::choose(setup, snapshot.has_members_to_rejoin());
-    if bind.is_err()
-        && snapshot
-            .find_members_in_store(setup.node())
-            .map_err(snapshot_error)?
-    {
-        bind = own_address::choose(setup, true);
-    }
-    let bind = bind.map_err(node_error)?;
+    let chosen = own_address::choose(setup, |node| snapshot.find_members_to_rejoin(node));
+    let bind = chosen.map_err(|error| match error {
+        AddressError::Missing(problem) => node_error(problem),
+        AddressError::Snapshot(error) => snapshot_error(error),
+    })?;
     let sockets = open_gossip_sockets(setup, bind).await.map_err(node_error)?;
 
     let node = setup.node();
@@ -141,7 +138,7 @@ async fn open_components(
     let dns = listen_for_dns(setup, console).await?;
 
     setup.driver.restored = snapshot.open(setup.node()).map_err(snapshot_error)?;
-    let has_keys = setup.driver.keyring.is_some();
+    let has_keys = setup.driver.endpoint.keyring.is_some();
     let has_members_to_rejoin = setup.driver.restored.has_members_to_rejoin();
     let instance = create_node(setup, sockets).map_err(node_error)?;
 
@@ -256,7 +253,7 @@ async fn finish_start(
     console.headline("Log data will now stream in as it occurs:\n");
     console.flush_startup_buffer();
     service_manager::notify(Notification::Status(STATUS_SERVING));
-    if let Some(site) = &setup.site
+    if let Some(site) = &setup.driver.endpoint.site
         && !setup.node().tags.contains_key(site.tag())
     {
         warn!(target: "agent", "This host has no {} tag, so it is not part of any site (-site-tag)", site.tag());

@@ -8,7 +8,6 @@ use std::time::Duration;
 use tokio::task::spawn_local;
 use tracing::{info, warn};
 
-use crate::daemon::config::options::NO_GATEWAY;
 use crate::daemon::discovery::seeds::resolve_seed;
 use crate::daemon::setup::Setup;
 use fyrd_core::endpoint::NatMode;
@@ -31,12 +30,12 @@ const GATEWAY_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the gossip sockets, and completes and checks the node's configuration. This changes no file.
 pub(super) async fn open_gossip_sockets(setup: &mut Setup, bind: SocketAddr) -> Result<Sockets, Problem> {
-    let config = &mut setup.driver;
     let sockets = Sockets::open(bind)
         .await
         .map_err(|e| Problem::from(e).about("Failed to create memberlist"))?;
-    config.set_bound_port(sockets.local_addr().port());
+    setup.driver.set_bound_port(sockets.local_addr().port());
 
+    let config = &mut setup.driver.endpoint;
     if config.keyring.is_some() {
         disable_core_dumps();
     }
@@ -53,18 +52,7 @@ pub(super) async fn open_gossip_sockets(setup: &mut Setup, bind: SocketAddr) -> 
     }
 
     config.is_draining = is_drained(&config.node.tags);
-    config.has_seeds = !setup.options.start_join.is_empty() || !setup.options.retry_join.is_empty();
-    config.uses_mdns = setup.mdns.is_some();
-    config.site = setup.site.clone();
-    config.site_local_address = setup.site_advertise.take();
-    config.nat_mode = match (&setup.gateway, setup.options.via.as_str()) {
-        (Some(limits), _) => NatMode::Gateway(limits.clone()),
-        (None, "") => NatMode::Auto,
-        (None, NO_GATEWAY) => NatMode::Off,
-        (None, _) => NatMode::Guest(None),
-    };
-
-    config.check()?;
+    setup.driver.check()?;
     Ok(sockets)
 }
 
@@ -85,7 +73,7 @@ pub(super) fn create_node(setup: &mut Setup, sockets: Sockets) -> Result<Instanc
     let mut instance = Instance::create(sockets, config, port, resolve)?;
     instance.driver.queue_events_until_joined(expects_join);
 
-    if let NatMode::Guest(_) = config.nat_mode {
+    if let NatMode::Guest(_) = config.endpoint.nat_mode {
         spawn_local(supervise(
             "the gateway resolver",
             track_gateway_address(instance.handle.clone(), setup.options.via.clone()),

@@ -15,6 +15,7 @@ use crate::events::handlers::Handlers;
 use crate::rpc::dial::UNIX_PREFIX;
 use crate::rpc::server;
 use crate::scripts::environment::RpcAccess;
+use fyrd_core::endpoint::NatMode;
 use fyrd_runtime::clock;
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::problem::Problem;
@@ -44,7 +45,8 @@ pub(super) fn create_agent(
         setup.reloadable.handler_timeout,
     );
 
-    let node = setup.node();
+    let endpoint = &setup.driver.endpoint;
+    let node = &endpoint.node;
     Ok(Agent(Rc::new(AgentState {
         driver: driver.clone(),
         event_hub: Rc::default(),
@@ -71,12 +73,15 @@ pub(super) fn create_agent(
             watch.clone(),
         ),
         host_keys: instance.hosts.clone(),
-        relay_port_count: setup.gateway.as_ref().map_or(0, |limits| limits.ports.len()),
-        label: setup.driver.label.clone(),
+        relay_port_count: match &endpoint.nat_mode {
+            NatMode::Gateway(limits) => limits.ports.len(),
+            _ => 0,
+        },
+        label: options.label.clone(),
         seed_joiner: instance.seed_joiner.clone(),
         has_left: Cell::new(false),
         snapshot: watch,
-        site_tag: setup.site.as_ref().map(|site| site.tag().to_owned()),
+        site_tag: endpoint.site.as_ref().map(|site| site.tag().to_owned()),
         site_outage_monitor: Default::default(),
         config_fingerprint: Default::default(),
         options: Default::default(),

@@ -385,11 +385,11 @@ fn undoing_a_rotation_does_not_wait_for_a_member_that_just_left() {
 fn forcibly_undoing_a_rotation_removes_the_key_from_a_leaving_leader() {
     let mut cluster = Cluster::new();
     cluster.a.set_ring(ring_with_held_back(NEW));
-    let leave = crate::node::Input::Command {
-        id: crate::node::CommandId(1),
-        command: crate::serf::Command::Leave,
-    };
-    cluster.a.node.handle(cluster.a.now, leave);
+    let id = crate::node::CommandId(1);
+    cluster
+        .a
+        .node
+        .handle_command(cluster.a.now, id, crate::serf::Command::Leave);
     let plan = Plan::Withdrawal {
         fingerprint: key(NEW).fingerprint().to_string(),
         is_forced: true,

@@ -1,7 +1,7 @@
 //! Tests of ordinary rotations, which use Serf's key queries.
 
 use super::*;
-use crate::node::{self, CommandId};
+use crate::node::CommandId;
 use crate::serf::{self, QueryUpdateKind};
 
 /// A cluster whose rotation is paused after listing the members' keys. `seconds` is the step timeout.
@@ -394,9 +394,7 @@ fn a_leader_that_is_leaving_still_completes_its_rotation() {
     let mut cluster = switched_cluster(&[OLD], 10);
     let (id, command) = (CommandId(1), serf::Command::Leave);
     let leader = &mut cluster.a;
-    leader
-        .node
-        .handle(leader.now, node::Input::Command { id, command });
+    leader.node.handle_command(leader.now, id, command);
     cluster.command(Command::Finish, 1000);
     cluster.assert_done();
 }

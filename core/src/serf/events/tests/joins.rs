@@ -67,7 +67,7 @@ impl PreviousRun {
         config.left = self.has_left;
         config.rejoin_after_leave = self.rejoins;
         config.replay = self.replays;
-        let mut serf = Serf::new(config, (*own).clone(), &persisted, NOW);
+        let mut serf = Serf::new(config, 0, (*own).clone(), &persisted, NOW);
         serf.set_last_run(LastRun {
             has_other_key: self.has_same_key == Some(false),
             has_same_key: self.has_same_key == Some(true),
@@ -610,7 +610,7 @@ fn the_first_restored_events_of_each_lamport_time_are_chained_unless_repair_is_o
         });
     }
     let restored_chain = |last_run: Serf| {
-        let serf = Serf::new(last_run.cx.config, (*facts("me")).clone(), &persisted, NOW);
+        let serf = Serf::new(last_run.cx.config, 0, (*facts("me")).clone(), &persisted, NOW);
         serf.events.ring_with_withheld().unwrap().1
     };
 

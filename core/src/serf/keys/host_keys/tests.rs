@@ -485,12 +485,12 @@ fn revocations_are_sent_only_to_live_members() {
 #[test]
 fn no_revocations_are_exchanged_while_a_new_key_is_kept_secret() {
     let mut node = cluster(&["a"]);
-    node.serf.hold_key_back(true);
+    node.serf.set_key_restriction(KeyRestriction::PrimaryHeldBack);
     store(&mut node, 1, &[("a", known(0))]);
     answer_next(&mut node, idle());
     request_from_a(&mut node, FLAG_HOST_KEYS, b"hostkeyx");
     node.expect(&[]);
-    node.serf.hold_key_back(false);
+    node.serf.set_key_restriction(KeyRestriction::Unrestricted);
     answer_next(&mut node, idle());
     node.expect(&["statements due: a has 0"]);
 }

@@ -460,14 +460,3 @@ fn a_join_fails_if_its_target_dies_after_the_preview() {
     node.fail(&request, Cause::Unanswered);
     assert_eq!(next_steps(&mut node), "0 joined: Unanswered");
 }
-
-#[test]
-fn the_released_mismatch_method_reports_a_failed_join_only_without_a_peer() {
-    let mut node = TestNode::new(&[]);
-    let ping = join_by_name(&mut node);
-    node.fail(&ping, Cause::Encryption(Mismatch::OtherKey));
-    assert_eq!(node.swim.mismatch(), Some((addr(2), Mismatch::OtherKey)));
-
-    node.add_member(&member(3));
-    assert_eq!(node.swim.mismatch(), None);
-}

@@ -5,12 +5,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::swim::exchange::joins::JoinMode;
 use crate::swim::members::{Record, State};
 use crate::swim::path::address::candidates::Candidates;
 use crate::swim::path::address::check::{ConnectivityCheck, Evidence, Quorum};
 use crate::swim::path::address::survey::MemberListSummary;
-use crate::swim::path::need::Need;
 use crate::swim::test_node::*;
 use crate::swim::{Egress, PathTest};
 use crate::wire::ext::{DialBack, GuestMessage};
@@ -326,49 +324,5 @@ fn a_peer_that_omits_this_node_from_a_nonempty_list_counts_it_as_failed() {
             (case.is_missed, case.is_failed),
             "{case:?}"
         );
-    }
-}
-
-/// At least one must have failed, and none may have succeeded.
-#[test]
-fn the_single_address_check_picks_a_gateway_only_if_dial_backs_fail() {
-    for (answers, is_needed) in [
-        ([Some(false), None], true),
-        ([Some(false), Some(true)], false),
-        ([None, None], false),
-    ] {
-        let mut node = TestNode::new(&[]);
-        let mut need = Need::default();
-        need.open(false);
-        assert_eq!((need.way(), need.is_silent()), (JoinMode::ReadOnly, false));
-
-        with_push_pull(&member_list(&[gateway(10), gateway(11)]), |list| {
-            node.with(|_, cx| need.read(cx, list))
-        });
-        let id = with_guest_stream(&node.take_dials()[0].plain, |request| match request {
-            GuestMessage::DialBack(request) => request.id,
-            other => panic!("{other:?}"),
-        });
-
-        let mut gateway = None;
-        for (host, reached) in (10..).zip(answers) {
-            assert!(!need.give_up());
-            assert_eq!(
-                (gateway, need.way(), need.is_silent()),
-                (None, JoinMode::Closed, true)
-            );
-            let Some(reached) = reached else {
-                gateway = node.with(|_, cx| need.answered(cx, addr(host), None));
-                continue;
-            };
-            gateway = with_stream_message(
-                &guest_stream(&GuestMessage::DialBack(dial_back(id, reached))),
-                |answer| node.with(|_, cx| need.answered(cx, addr(host), Some(answer))),
-            );
-        }
-
-        assert_eq!(gateway, is_needed.then_some(addr(10)));
-        assert_eq!(need.give_up(), is_needed);
-        assert!(need.is_over());
     }
 }
