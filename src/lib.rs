@@ -47,6 +47,12 @@
 //! one process. It prints nothing; its log goes to [`tracing`](https://docs.rs/tracing). `docs/library.md` in the
 //! repository answers common questions.
 //!
+//! # Compatibility
+//!
+//! A program that follows this documentation keeps working with the next release, also in a cluster with the last one.
+//! The exception is a change that makes a default right or safe; the changelog then has its upgrade step. Snapshots and
+//! key files open in every later release.
+//!
 //! # Features
 //!
 //! The default features build the `fyrd` binary. Disable them if you only need the library:

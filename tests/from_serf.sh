@@ -309,18 +309,6 @@ own_files_stay_and_no_handler_runs_twice() {
     [ "$(fyrd validate -config-dir=/etc/fyrd | grep Skipping)" = '' ]
 }
 
-the_files_of_version_0_1_6_are_replaced() {
-    serf_has '"event_handlers": ["user:old=true"]' "-encrypt=$KEY"
-    mv /etc/fyrd/agent.json /etc/fyrd/agent.json.before-20260101-000000
-    cp /etc/serf/agent.json /etc/fyrd
-    echo "{\"encrypt_key\": \"$KEY\"}" >/etc/fyrd/zz-flags.json
-    echo '{"snapshot_path": "/var/lib/fyrd/snapshot"}' >/etc/fyrd/zz-fyrd.json
-    [ "$(fyrd validate -config-dir=/etc/fyrd | grep Skipping)" = '' ]
-    migrate
-    [ "$(handlers user:old)" = 1 ]
-    ls /etc/fyrd/before-from-serf/*/agent.json.before-*
-}
-
 a_failed_rename_is_undone() {
     serf_has '' "-encrypt=$KEY"
     # A keyring with the same content gets no backup, and must survive too.

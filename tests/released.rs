@@ -1,10 +1,13 @@
-//! Configurations, clients and snapshots of released versions work with this one.
+//! The configurations and clients of the last release, and the stored files of all releases, work with this version.
 //!
-//! `tests/released/` has a directory for each release, named by its commit: `agent.json` and the files that it
-//! names, with `rpc.jsonl` and `http.txt` for the agent that runs with it; `flags.txt`, `configs/` and
-//! `profiles/`, which are only checked; and snapshots, each with the output of `snapshot inspect
-//! -format=json` of that release, and with `resumed.json` if it has a stored keyring and queued runs. A directory
-//! may lack any of them. Each release adds a directory, and none is changed.
+//! `tests/released/` has a directory for each release that stores something new, named by its commit. It may have:
+//!
+//! * snapshots, each with the output of that release's `snapshot inspect -format=json`, and with `resumed.json` if it has
+//!   a stored keyring and queued runs;
+//! * `host/`, with a keyring file, its host key and its known hosts.
+//!
+//! These files never change. Only the last release also has `agent.json` and the files that it names, with `rpc.jsonl` and
+//! `http.txt` for the agent that runs with it; and `flags.txt`, `configs/` and `profiles/`, which are only checked.
 #![cfg(target_os = "linux")]
 
 #[path = "support/mod.rs"]
@@ -16,6 +19,7 @@ use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 
+use fyrd_keys::{HostKey, KnownHosts};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -36,6 +40,9 @@ fn everything_that_worked_with_a_release_still_works() {
         check_snapshots(&release);
         if release.join("resumed.json").exists() {
             check_keyring_and_queued_runs(&release);
+        }
+        if release.join("host").exists() {
+            check_host_keys(&release.join("host"));
         }
         if release.join("agent.json").exists() {
             let mut agent = start_agent(&release);
@@ -201,6 +208,22 @@ fn check_keyring_and_queued_runs(release: &Path) {
         });
         assert_eq!(agent.lines("runs"), resumed.runs, "{key}");
     }
+}
+
+/// Checks that the host key and the known hosts load with the public keys that the list has as text.
+fn check_host_keys(host: &Path) {
+    let directory = tempfile::tempdir().expect("a directory");
+    copy(host, directory.path());
+    let keyring = directory.path().join("keyring");
+    fyrd_keys::file::load(&keyring).expect("a keyring");
+    let text = read_text(&KnownHosts::path(&keyring));
+
+    let own = HostKey::open(&keyring).expect("a host key");
+    assert!(text.contains(&format!("\nself {} ", own.id())), "{text}");
+
+    let known = KnownHosts::load(&KnownHosts::path(&keyring)).expect("known hosts");
+    let host_lines = text.lines().filter(|line| line.starts_with("20"));
+    assert_eq!(known.iter().count(), host_lines.count());
 }
 
 /// Whether `current` contains everything in `released`.

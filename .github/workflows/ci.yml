@@ -47,7 +47,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run --no-lint
 
-  # Hosts with released versions, which are compiled from the history.
+  # Hosts with the last release, which is compiled from the history.
   upgrade:
     runs-on: ubuntu-latest
     container:

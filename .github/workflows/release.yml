@@ -8,7 +8,7 @@ permissions:
   contents: read
 
 jobs:
-  # Installs the deb, inspects the RPMs, and upgrades from earlier releases. A job of its own, because both steps overwrite
+  # Installs the deb, inspects the RPMs, and upgrades from the last release. A job of its own, because both steps overwrite
   # target/dist.
   test:
     runs-on: ubuntu-latest

@@ -24,14 +24,14 @@ tests:
     promql_expr_test:
       - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 25m, exp_samples: [{value: 14}]}
 
-  - name: failed members are named, and still counted if the agents are too old to name them
+  - name: failed members are named, and still counted if their names are not scraped
     interval: 1m
     input_series:
       - {series: 'fyrd_members{job="web",instance="a",status="failed"}', values: '2x10'}
       - {series: 'fyrd_member_failed{job="web",instance="a",member="web2"}', values: '1x10'}
       - {series: 'fyrd_member_failed{job="web",instance="b",member="web2"}', values: '1x10'}
       - {series: 'fyrd_member_failed{job="web",instance="a",member="web1"}', values: '1x10'}
-      - {series: 'fyrd_members{job="old",instance="c",status="failed"}', values: '3x10'}
+      - {series: 'fyrd_members{job="db",instance="c",status="failed"}', values: '3x10'}
     alert_rule_test:
       - alertname: FyrdMemberFailed
         eval_time: 8m
@@ -40,8 +40,8 @@ tests:
             exp_annotations:
               summary: 2 members of web have failed, including web1, web2
               description: &failed "`fyrd members -status=failed` lists them. If a host will not return, remove it with `fyrd force-leave NAME`."
-          - exp_labels: {job: old, severity: warning}
-            exp_annotations: {summary: 3 members of old have failed, description: *failed}
+          - exp_labels: {job: db, severity: warning}
+            exp_annotations: {summary: 3 members of db have failed, description: *failed}
 
   - name: a host key that nobody has confirmed, and one that was confirmed in time
     interval: 1m

@@ -7,9 +7,6 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 release=${1:?the commit of a release}
-# 9f21adf1 is the first release with stored keyrings and handler queues.
-reads_all_state=true
-if git merge-base --is-ancestor "$release" 9f21adf1^; then reads_all_state=false; fi
 
 work=$(mktemp -d)
 declare -A pids
@@ -77,13 +74,9 @@ grep -q "${addresses[a]}:17946" inspected || fail "$release does not find the me
 
 # The release rejoins by the snapshot alone. An operator's configuration still has the original key.
 : >b.log
-if $reads_all_state; then
-    start b "$old" "$first"
-    eventually handled b 2
-    eventually handled b 3
-else
-    start b "$old" "$second"
-fi
+start b "$old" "$first"
+eventually handled b 2
+eventually handled b 3
 eventually both_alive b
 ask a event -coalesce=false deploy 4 >/dev/null
 eventually handled b 4

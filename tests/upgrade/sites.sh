@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Upgrades a cluster of an older release host by host. It has two sites, a gateway with a guest, and host keys. After each
+# Upgrades a cluster of the given release host by host. It has two sites, a gateway with a guest, and host keys. After each
 # step all hosts must be members, answer queries from both versions, and follow a key rotation.
 # shellcheck disable=SC2016 # The shells of the hosts expand these scripts.
 set -euo pipefail
@@ -7,8 +7,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 # shellcheck source=SCRIPTDIR/../support/on_hosts.sh
 . tests/support/on_hosts.sh
 
-release=cddc54e
-old=$(tests/deb $release)
+release=${1:?the commit of a release}
+old=$(tests/deb "$release")
 new=$(tests/deb)
 key=$(target/dist/files/bin/fyrd keygen)
 

@@ -55,7 +55,7 @@ on 2 "fyrd keys list -print | grep -F '$rotated' | grep -qF '[2/2]'" || fail 'th
 on 2 'touch /var/lib/fyrd/go; fyrd event -coalesce=false deploy 4' >/dev/null
 eventually 'each event is handled once, in order' 2 'seq 4 | cmp - /var/lib/fyrd/begun'
 
-# The new version writes to the old keyring, and adds key slots if it has none.
+# The new version writes to the old keyring.
 on 1 'fyrd keys rotate' >/dev/null
 tests/hosts.sh reboot "$hosts" 2
 both_alive 'after another rotation and a reboot'

@@ -147,7 +147,7 @@ async fn test_reachability(
 
 /// Names on stderr the members whose answer has come through another member.
 async fn report_relayed_acks(terminal: &mut Terminal<'_>, client: &mut Client, answered: &BTreeSet<String>) {
-    // Serf and older Fyrd agents do not support this request.
+    // Serf does not support this request.
     let relays = client.relayed_acks().await.unwrap_or_default();
     for (name, relay) in relays.iter().filter(|(name, _)| answered.contains(*name)) {
         let name = word(name);

@@ -39,7 +39,6 @@ pub const TAGS: &str = "tags";
 
 /// The group that every Fyrd agent has, and Serf lacks.
 pub const FYRD: &str = "fyrd";
-pub const GOSSIP_ADDR: Stat = stat(FYRD, "gossip_addr");
 pub const INTERFACE: Stat = stat(FYRD, "interface");
 pub const TAGS_FILE: Stat = stat(FYRD, "tags_file");
 pub const DRAIN_UNSAVED: Stat = stat(FYRD, "drain_unsaved");

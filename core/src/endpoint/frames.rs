@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_frame_encoding_matches_released_versions() {
+    fn the_frame_encoding_is_stable() {
         assert_eq!(encode(None, b"abc").unwrap(), b"\0\x03abc");
         let forward_to = Some(([10, 0, 0, 1], 258).into());
         assert_eq!(

@@ -24,7 +24,7 @@ impl ProbeTiming {
         }
     }
 
-    /// Finds the timing in a report. Older releases do not send it.
+    /// Finds the timing in a report.
     pub fn in_report(report: &[u8]) -> Option<ProbeTiming> {
         let mut fields = std::str::from_utf8(report).ok()?.split(' ');
         let value = fields.find_map(|field| field.strip_prefix("probe="))?;

@@ -98,11 +98,6 @@ impl KeysAtRestart {
     }
 }
 
-/// The public key of the host in a report.
-pub fn host_key_in(report: &[u8]) -> Option<HostId> {
-    field_of(report, "host")?.parse().ok()
-}
-
 /// The value of a field in a report.
 pub fn field_of<'r>(report: &'r [u8], key: &str) -> Option<&'r str> {
     let mut fields = report.split(|byte| *byte == b' ');
@@ -149,7 +144,7 @@ impl fmt::Display for Report {
             None => {}
         }
 
-        // This field comes last, because older agents read only the first 256 bytes.
+        // This field comes last, because a member reads only the first 256 bytes of a report.
         match &self.host {
             Some(host) => write!(f, " host={host}"),
             None => Ok(()),

@@ -269,7 +269,7 @@ newer_files_of_serf_are_kept() {
     key=$(serf keygen)
     serf keys -install="$key"
     keeps_serf_running
-    # Up to 0.1.22, a start that fails at Serf's port writes the snapshot.
+    # A running Serf wins even over a snapshot that looks newer.
     touch -d '1 minute' /var/lib/fyrd/snapshot/owner
     keeps_serf_running
     touch /var/lib/fyrd/snapshot/owner

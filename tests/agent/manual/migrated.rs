@@ -198,7 +198,7 @@ fn run_shell_test(hosts: &Hosts, name: &str) {
     );
 }
 
-/// Up to version 0.1.6, `from-serf` left the key in the configuration, and removed the package's file.
+/// Such a host was migrated by hand, and lacks the package's file.
 #[test]
 #[ignore = "root"]
 fn a_host_with_encrypt_key_in_its_config_can_be_restored_after_a_rotation() {

@@ -19,7 +19,6 @@ use fyrd_core::wire::{Message, Query, QueryResponse, SerfMessage};
 use fyrd_keys::{Fingerprint, HostKey, Key, Keyring, KnownHosts, file};
 use fyrd_runtime::driver::{Driver, DriverConfig, Handle, Sockets};
 use fyrd_runtime::host_keys::{HostKeys, Identity, recovery_token};
-use fyrd_runtime::members::report::host_key_in;
 
 use super::node::local;
 use super::{encoded, steps};
@@ -66,9 +65,6 @@ pub fn report(input: &[u8]) {
     // A report becomes a row of a table. An invalid byte is shown as a character of three bytes.
     for text in [&report.version, &report.config] {
         assert!(text.len() <= 3 * 256 && !text.contains([' ', '\n']), "{text:?}");
-    }
-    if let Some(id) = host_key_in(&payload) {
-        assert_eq!(host_key_in(format!("host={id}").as_bytes()), Some(id));
     }
 }
 

@@ -19,7 +19,7 @@ use fyrd_runtime::problem::Problem;
 const PACKAGE_FILE: &str = "agent.json";
 /// The file that a new host does not copy (docs/production.md#add-a-host).
 pub const HOST_FILE: &str = "host.json";
-pub const FLAGS_FILE: &str = "zz-flags.json";
+const FLAGS_FILE: &str = "zz-flags.json";
 /// The file with the paths of the state. It also marks a host as migrated.
 pub const PATHS_FILE: &str = "zz-fyrd.json";
 
@@ -98,7 +98,7 @@ pub fn convert(source: &Source, moved: &Options) -> Result<ConfigFiles, Problem>
 }
 
 /// The name of a file's copy, unless it has to be renamed.
-pub fn default_copy_name(path: &str) -> String {
+fn default_copy_name(path: &str) -> String {
     let name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
     format!("{}.json", name.strip_suffix(".json").unwrap_or(&name))
 }

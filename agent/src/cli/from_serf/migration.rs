@@ -15,7 +15,7 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Uid, User};
 
 use super::changes::{self, Migration};
-use super::config_files::{self, ConfigFiles, FLAGS_FILE, PATHS_FILE};
+use super::config_files::{self, ConfigFiles, PATHS_FILE};
 use super::source::{CommandLine, Source};
 use super::staging::{self, Staging, error_at};
 use super::unit::Unit;
@@ -231,12 +231,12 @@ fn stage_config(source: &Source, files: &ConfigFiles, etc: &mut Staging) -> Resu
         etc.write(name, content)?;
     }
 
-    let earlier = earlier_files(source);
+    let earlier = earlier_files();
     let mut kept = Vec::new();
     for entry in fs::read_dir(ETC).map_err(error_at(ETC))?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         // Serf lets every local user control the agent, and scripts may rely on that.
-        if name == "00-rpc.json" || earlier.contains(&name) || name.contains(".json.before-") {
+        if name == "00-rpc.json" || earlier.contains(&name) {
             etc.obsolete.push(name);
         } else if name.ends_with(".json") && !files.contents.contains_key(&name) {
             std::os::unix::fs::symlink(entry.path(), etc.path(&name)).map_err(error_at(ETC))?;
@@ -249,23 +249,12 @@ fn stage_config(source: &Source, files: &ConfigFiles, etc: &mut Staging) -> Resu
 }
 
 /// The files in [`ETC`] that an earlier migration has written.
-fn earlier_files(source: &Source) -> Vec<String> {
-    let read = |name| fs::read_to_string(Path::new(ETC).join(name));
-    if let Ok(record) = read(MIGRATION_RECORD) {
-        let words = shell_words::split(&record).unwrap_or_default();
-        return words
-            .iter()
-            .filter_map(|word| Some(word.strip_prefix("file=")?.to_owned()))
-            .collect();
-    }
-    // Up to version 0.1.6, there was no record, and every copy had the name of its original.
-    let copies = source
-        .files
+fn earlier_files() -> Vec<String> {
+    let record = fs::read_to_string(Path::new(ETC).join(MIGRATION_RECORD)).unwrap_or_default();
+    let words = shell_words::split(&record).unwrap_or_default();
+    words
         .iter()
-        .map(|path| config_files::default_copy_name(path));
-    let others = read(PATHS_FILE).is_ok().then_some([FLAGS_FILE, "encrypt.key"]);
-    copies
-        .chain(others.into_iter().flatten().map(str::to_owned))
+        .filter_map(|word| Some(word.strip_prefix("file=")?.to_owned()))
         .collect()
 }
 

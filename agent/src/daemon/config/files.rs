@@ -325,10 +325,8 @@ fn list_config_dir(path: &str) -> io::Result<Vec<ConfigDirEntry>> {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_read = name.ends_with(".json");
-        // Notepad saves agent.json as agent.json.txt, which deserves a notice. Backups do not: up to version
-        // 0.1.6, `fyrd from-serf` left them in this directory.
-        let is_backup = is_hidden_or_backup(&name) || name.contains(".json.before-");
-        let is_meant = name.to_lowercase().contains(".json") && !is_backup;
+        // Notepad saves agent.json as agent.json.txt, which deserves a notice. Backups do not.
+        let is_meant = name.to_lowercase().contains(".json") && !is_hidden_or_backup(&name);
         if !is_read && !is_meant {
             continue;
         }

@@ -2,7 +2,6 @@
 //! configured programs, templates and seeds. It writes no file, and contacts no other host except for DNS
 //! lookups.
 
-use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
@@ -324,13 +323,11 @@ async fn running_agent_uses_interface(options: &Options) -> Option<bool> {
         client.auth(token.into()).await.ok()?;
     }
     let stats = client.stats().await.ok()?;
-    let ip = stats::GOSSIP_ADDR.get(&stats)?.parse::<SocketAddr>().ok()?.ip();
-    Some(match stats::INTERFACE.get(&stats) {
-        Some(name) => name == options.interface,
-        // Versions before 0.1.6 do not report their interface. Accept the change if such an agent has no
-        // usable address anyway.
-        None => ip.is_unspecified() || UdpSocket::bind((ip, 0)).is_err(),
-    })
+    Some(
+        stats::INTERFACE
+            .get(&stats)
+            .is_some_and(|name| name == options.interface),
+    )
 }
 
 /// The environment variables of this process.

@@ -15,7 +15,6 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::ext::Request;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::QueryReply;
-use fyrd_runtime::members::report::{KeysAtRestart, host_key_in};
 
 /// The maximum size of a report.
 const MAX_REPORT_BYTES: usize = 256;
@@ -50,12 +49,6 @@ pub fn parse_report(payload: &[u8], report: &mut MemberReport) {
             "uptime" => report.uptime = value.parse().unwrap_or_default(),
             _ => {}
         }
-    }
-
-    // Older releases do not report whether their keys survive a restart. But they have a host key only if
-    // they have a keyring file, which keeps the keys.
-    if report.keys.is_empty() && host_key_in(payload).is_some() {
-        KeysAtRestart::Kept.as_str().clone_into(&mut report.keys);
     }
 }
 
@@ -197,7 +190,7 @@ mod tests {
                 height: 0.000_011,
                 vec: [0.25, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, -1.5],
             }),
-            keys: KeysAtRestart::Unsaved,
+            keys: fyrd_runtime::members::report::KeysAtRestart::Unsaved,
             newest_key: None,
             cannot_save: false,
             encryption: Some((
@@ -224,16 +217,6 @@ mod tests {
         assert_eq!(report.keys, "unsaved");
         assert_eq!((report.step, report.primary_key.as_str()), (3, ""));
         assert_eq!(report.coordinate, [11, -2, 250_000, 0, 0, 0, 0, 0, 0, -1_500_000]);
-    }
-
-    #[test]
-    fn host_key_in_an_older_members_report_implies_a_persisted_keyring() {
-        let host = " host=x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-        for (more, expected) in [("", ""), (host, "kept")] {
-            let mut report = MemberReport::default();
-            parse_report(format!("version=0.1.0 health=0{more}").as_bytes(), &mut report);
-            assert_eq!(report.keys, expected);
-        }
     }
 
     #[test]

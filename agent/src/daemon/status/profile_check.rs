@@ -2,8 +2,8 @@
 //!
 //! Mixed profiles work together, but a `lan` member of a `wan` cluster suspects distant members that are
 //! healthy. The agent requests a status report from the first few members that it sees join, directly and
-//! once, so the cost does not depend on the size of the cluster. Serf and older releases do not report their
-//! timing, and cause no warning.
+//! once, so the cost does not depend on the size of the cluster. Serf does not report its timing, and causes no
+//! warning.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -200,7 +200,7 @@ fn fyrd_group(agent: &AgentState, reachability: Option<&Reachability>) -> Group 
         ("started", format_timestamp(agent.started_at)),
         ("uptime", format_uptime(agent.uptime()).into()),
         ("profile", agent.profile_name.clone().into()),
-        (stats::GOSSIP_ADDR.key, to_text(agent.driver.address().local)),
+        ("gossip_addr", to_text(agent.driver.address().local)),
         ("rpc_addr", options.rpc_addr.clone().into()),
     ]);
 

@@ -12,8 +12,8 @@ use fyrd_runtime::problem::Problem;
 
 /// Adds the `drain` tag with a reason. If the other tags leave no room for the reason, the value is `1`.
 pub(crate) fn add_drain(tags: &mut Tags, reason: String, has_checks: bool) {
-    // Older releases also stored tags such as `drain=no` as a drain. If the stored value equals the
-    // configured one, no operator has requested a drain.
+    // A snapshot may have a tag such as `drain=no` as a drain. If the stored value equals the configured one, no
+    // operator has requested a drain.
     if tags.get(DRAIN) == Some(&reason) {
         return;
     }

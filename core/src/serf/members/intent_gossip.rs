@@ -20,8 +20,7 @@ use crate::swim::queue::{Subject, Token};
 use crate::wire::{JoinIntent, LeaveIntent, PushPullState, SerfMessage};
 
 /// The amount by which a node advances its member clock when it restarts after a leave. Its join intent must
-/// be newer than the leave, whose Lamport time Serf and older versions of Fyrd increase each time they pass
-/// it on.
+/// be newer than the leave, whose Lamport time Serf increases each time it passes it on.
 const REJOIN_CLOCK_MARGIN: u64 = 8;
 
 /// The kind of an intent, which decides its priority in the gossip queue and whether a later intent replaces

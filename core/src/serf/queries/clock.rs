@@ -1,9 +1,9 @@
 //! Keeps the query clocks of all members close together (docs/internals/protocol.md#b3-lamport-clocks).
 //!
-//! A member drops queries that are more than `query_buffer` behind its clock. Older releases advance the
-//! clock with each request to a single member, which the others do not see. So a node whose clock has run
-//! ahead of all gossiped queries broadcasts an empty ping with the new time. Every member that receives it
-//! catches up, even with Serf.
+//! A member drops queries that are more than `query_buffer` behind its clock. A node's clock can
+//! advance without a gossiped query that the others would see. So a node whose clock has run ahead of all
+//! gossiped queries broadcasts an empty ping with the new time. Every member that receives it catches up, even
+//! with Serf.
 
 use crate::serf::context::Context;
 use crate::serf::responses::PING_QUERY;

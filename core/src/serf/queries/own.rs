@@ -233,8 +233,7 @@ impl Queries {
         self.advance_clock_if_ltime_used(cx, ltime);
     }
 
-    /// Finds the running query that a response belongs to. Serf and older releases respond with the ID of a
-    /// retry.
+    /// Finds the running query that a response belongs to. Serf responds with the ID of a retry.
     fn find(&mut self, key: QueryKey) -> Option<(QueryKey, &mut OwnQuery)> {
         if self.own.running.contains_key(&key) {
             return Some((key, self.own.running.get_mut(&key)?));

@@ -38,15 +38,15 @@ const ROUNDS_PER_TIMEOUT: u32 = 8;
 const EARLY_ROUND_DIVISOR: u32 = 4;
 
 /// The number of retries of a member report request to a member that only acknowledges. Such a member runs
-/// Serf, or an older release whose answer was lost.
+/// Serf, or its answer was lost.
 const REPORT_RETRIES_AFTER_ACK: u32 = 2;
 
 /// The number of unanswered retries after which an internal query gets a Lamport time that the member has not
-/// seen. A restarted Serf rejects all earlier times, and an older release accepts only 4,096 IDs for each.
+/// seen. A restarted Serf rejects all earlier times.
 const MISSES_BEFORE_NEW_LTIME: u32 = 2;
 
 /// The kind of response that ends the retries to a member. It also decides whether a retry gets a new ID:
-/// Serf and older releases drop a known ID, but only idempotent queries may run twice.
+/// Serf drops a known ID, but only idempotent queries may run twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpectedResponse {
     /// The answer of a user's handler, if the member has one. The query must not run twice.

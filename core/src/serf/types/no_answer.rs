@@ -10,7 +10,7 @@ use super::QueryKey;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum NoAnswer {
-    /// The member has given no reason. It may be unreachable, or run Serf or an older release.
+    /// The member has given no reason. It may be unreachable, or run Serf.
     #[default]
     Silent,
     /// The member has received the query, and has not finished with it.
