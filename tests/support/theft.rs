@@ -1,5 +1,7 @@
 //! Helpers for key rotations that exclude a stolen host. The stolen host is an ordinary agent that keeps running.
 
+use fyrd_agent::rpc::client::Client;
+use fyrd_agent::rpc::types::{RotateAction, RotateEvent, RotateRequest};
 use fyrd_keys::{HostKey, KnownHosts};
 
 use super::{Agent, AgentBuilder, CommandOutput, KEY_32, Kind, wait_all_alive, wait_for_statuses};
@@ -48,6 +50,35 @@ pub fn cluster() -> [Agent; 4] {
 /// Runs `keys rotate` with these arguments, and confirms the prompt.
 pub fn rotate(agent: &Agent, args: &[&str]) -> CommandOutput {
     agent.cli_confirmed(&[&["keys", "rotate"], args].concat())
+}
+
+/// The RPC request that starts a rotation from `lead` of [`cluster`] to `n2` and `n3`.
+pub fn exclusion_request() -> RotateRequest {
+    RotateRequest {
+        action: RotateAction::Exclude,
+        members: vec!["n2".to_owned(), "n3".to_owned()],
+        since: "2026-06-01".to_owned(),
+        timeout: 30_000_000_000,
+        ..RotateRequest::default()
+    }
+}
+
+/// Sends a `rotate` request, and follows the rotation until `is_reached` returns true. Fails if it stops before that.
+pub async fn rotate_until(
+    client: &mut Client,
+    mut request: RotateRequest,
+    is_reached: impl Fn(RotateEvent) -> bool,
+) {
+    loop {
+        let response = client
+            .rotate(std::mem::take(&mut request))
+            .await
+            .expect("progress");
+        assert_ne!(response.event, RotateEvent::Stopped, "{response:?}");
+        if is_reached(response.event) {
+            return;
+        }
+    }
 }
 
 /// The keys in the agent's file.

@@ -317,7 +317,7 @@ pub struct HostReport {
     pub name: String,
     /// A remark, such as that the host cannot take part in a rotation that leaves another host out.
     pub remark: String,
-    /// `trusted`, `changed`, `revoked`, `stolen`, `no-key` or `unknown`. Empty if the agent is too old to tell.
+    /// `trusted`, `changed`, `revoked`, `stolen`, `no-key` or `unknown`.
     pub state: String,
 }
 
@@ -325,9 +325,7 @@ pub struct HostReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct RotateWithoutResponse {
-    /// The hosts that have not confirmed the step, with the reasons.
-    pub doubts: BTreeMap<String, String>,
-    /// After the step `seal`, a recovery token with the new key for each host.
+    /// A recovery token with the new key for each host.
     pub texts: BTreeMap<String, String>,
 }
 

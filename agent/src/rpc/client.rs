@@ -41,7 +41,7 @@ pub enum ClientError {
     #[error("{0}")]
     Refused(String),
     /// The agent does not know the request.
-    #[error("the agent does not support this request: it is Serf, or an older version of Fyrd")]
+    #[error("the agent does not support this request: it runs Serf")]
     Unsupported,
     /// The agent has accepted the request but does not answer.
     #[error("no response from the agent within {0:?}: it is suspended or overloaded (see -rpc-timeout)")]
@@ -283,8 +283,7 @@ impl Client {
         self.call(&Request::Tags(request)).await
     }
 
-    /// Ends the drain of the agent's host once its checks pass, or after this time. A Serf agent or an older
-    /// Fyrd agent ends the drain at once.
+    /// Ends the drain of the agent's host once its checks pass, or after this time. A Serf agent ends it at once.
     pub async fn end_drain(&mut self, max_wait: Duration) -> Result<(), ClientError> {
         let request = TagsRequest {
             delete_tags: vec![DRAIN.to_owned()],
@@ -365,15 +364,15 @@ impl Client {
         self.fetch_extension(&Request::Rotate(request)).await
     }
 
-    /// Runs one step of a rotation that excludes a host, on these members.
-    pub async fn rotate_without(
+    /// Creates a recovery token for each of these hosts, with the new key of this connection's rotation.
+    pub async fn recovery_tokens(
         &mut self,
-        step: &str,
         members: Vec<String>,
-    ) -> Result<RotateWithoutResponse, ClientError> {
-        let step = step.to_owned();
+    ) -> Result<BTreeMap<String, String>, ClientError> {
+        let step = "seal".to_owned();
         let request = Request::RotateWithout(RotateWithoutRequest { members, step });
-        self.fetch_extension(&request).await
+        let answer: RotateWithoutResponse = self.fetch_extension(&request).await?;
+        Ok(answer.texts)
     }
 
     /// Starts a query. Returns the number that its records carry.
@@ -444,7 +443,7 @@ impl Client {
         with_timeout(max_wait, self.fetch_without_timeout(request)).await
     }
 
-    /// Like `fetch`, for a command that Serf and older releases may not know.
+    /// Like `fetch`, for a command that Serf does not know.
     async fn fetch_extension<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {
         self.fetch(request).await.map_err(ClientError::or_unsupported)
     }

@@ -466,10 +466,9 @@ pub struct HostsRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct RotateWithoutRequest {
-    /// The hosts on which the step runs.
+    /// The offline hosts that get a recovery token.
     pub members: Vec<String>,
-    /// `begin`, which generates a new key on the agent, then `install`, `use` and `remove`; `seal` creates recovery
-    /// tokens for offline hosts.
+    /// Always `seal`.
     pub step: String,
 }
 

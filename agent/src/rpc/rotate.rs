@@ -94,14 +94,11 @@ pub struct RotateResponse {
     pub members: u64,
     /// After `inspect`: the fingerprints of the keys that members with several keys have installed last.
     pub newest: BTreeSet<String>,
-    /// With `done`: the members that run Serf or an older release.
-    pub older: Vec<String>,
     /// With `stopped`: the key that members encrypt with.
     pub primary: RotationPrimary,
     /// With the cause `rival`, the name of the other leader if it is known. With `error`, the error.
     pub reason: String,
-    /// For `start`: the rejoin wait that applies, in nanoseconds. An older agent omits it, or repeats that of the
-    /// request.
+    /// For `start`: the rejoin wait that applies, in nanoseconds.
     pub rejoin_wait: u64,
     /// In the stage `remove`: the fingerprint of the key; empty if all old keys are removed at once.
     pub removes: String,

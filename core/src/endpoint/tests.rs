@@ -520,13 +520,14 @@ fn every_kind_of_input_lets_an_overdue_key_rotation_time_out() {
     ];
     for (row, input) in inputs.into_iter().enumerate() {
         let mut endpoint = start(config(1).with_key_management());
-        // This rotation stops after a minute without a command.
+        // This rotation times out, because its host is not a member.
         let rotation = rotation::Input::Start {
             id: RotationId(std::num::NonZeroU64::MIN),
-            plan: Plan::Stepwise {
+            plan: Plan::Exclusive {
                 key: OTHER_KEY.parse().unwrap(),
+                hosts: ["missing".to_owned()].into(),
             },
-            timeout: Duration::ZERO,
+            timeout: Duration::from_secs(30),
         };
         endpoint.handle_keys(at(0), rotation);
         outputs(&mut endpoint);

@@ -333,7 +333,7 @@ impl Follower {
             reply_to: to,
             key: key.clone(),
             context: associated_data(cx, "done", step, leader, challenge),
-            wants_status: !text.is_empty(),
+            wants_status: true,
             is_last: false,
         };
         let exclusive = Owner::Exclusive(key.clone());

@@ -22,17 +22,17 @@ pub(super) const REFUSAL_PREFIX: &[u8] = b"no ";
 pub(super) const MISSING_KEY_REASONS: [&str; 2] =
     ["this agent has no new key", "the request is for a different key"];
 
-/// The prefix of the challenges that this version generates. A confirmation authenticates the challenge, so
-/// the leader can tell reliably which followers run an older release.
-pub(super) const CHALLENGE_PREFIX: &[u8; 4] = b"fyr2";
+/// The prefix of every challenge. Without it, a leader of 0.1.24 neither renews the follower's lease nor sends it
+/// revocations.
+const CHALLENGE_PREFIX: &[u8; 4] = b"fyr2";
 
 /// A random value to which an encrypted message is bound, so that it cannot be replayed.
 pub(super) type Challenge = [u8; 16];
 
-/// The step name under which a [`Control`] order is authenticated. Older releases do not support it.
+/// The step name under which a [`Control`] order is authenticated.
 pub(super) const CONTROL_STEP: &str = "control";
 
-/// The plaintext of the `use` and `remove` orders. It requests a [`Status`] in the [`Reply::Done`].
+/// The plaintext of the `use` and `remove` orders. A follower of 0.1.24 reports its [`Status`] only if that is not empty.
 pub(super) const STATUS_REQUEST: &str = "status";
 
 /// A step of an exclusive rotation.
@@ -174,7 +174,7 @@ impl fmt::Display for Control<'_> {
 /// A follower's reply: the text of a confirmation, or the message of a key response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reply {
-    /// Success. Serf and older releases send no status, and their leaders accept none.
+    /// Success. Serf sends no status, and neither does the confirmation of a new key.
     Done(Option<Status>),
     /// Another rotation holds the lease, and sent its last request `idle` ago.
     Busy {
@@ -271,7 +271,7 @@ mod tests {
         }
     }
 
-    /// Released versions authenticate these bytes.
+    /// Members of all versions authenticate these bytes.
     #[test]
     fn each_field_of_the_associated_data_has_a_length_prefix() {
         let binding = Binding::new(b"blue", "use", ("a", "bc"), &[7, 8]);

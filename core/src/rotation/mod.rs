@@ -10,7 +10,6 @@
 //! | follower | the part of each node, including the leader, that executes key requests |
 //! | ordinary rotation | replaces the key on all members, using Serf's key queries |
 //! | exclusive rotation | sends the new key only to selected hosts, to lock out a stolen one |
-//! | stepwise rotation | an exclusive rotation whose caller requests each step separately |
 //! | held-back key | an installed key that the node omits from key lists; meanwhile it refuses key queries |
 //! | withdrawal | removes the held-back key of an unfinished exclusive rotation from all members |
 //! | lease | a member's permission for one rotation at a time to change its keyring |
@@ -57,14 +56,6 @@ pub const REJOIN_WAIT: Duration = crate::serf::REJOIN_WAIT;
 /// The rejoin wait of the library's key changes.
 #[doc(hidden)]
 pub const LIBRARY_REJOIN_WAIT: Duration = Duration::from_secs(30);
-
-/// A released alias of [`LIBRARY_REJOIN_WAIT`].
-#[doc(hidden)]
-pub const RETURN_WAIT: Duration = LIBRARY_REJOIN_WAIT;
-
-/// A released alias of [`REJOIN_WAIT`].
-#[doc(hidden)]
-pub const RETURN_WAIT_MAX: Duration = REJOIN_WAIT;
 
 /// The time after the start of a key change from which a member that leaves is no longer given `rejoin_wait` to
 /// return. Otherwise the change would never finish in a cluster that keeps shrinking.

@@ -62,7 +62,7 @@ pub struct Host {
     pub is_unreachable: bool,
     /// True if the host acknowledges key requests, but never responds to them.
     pub ignores_requests: bool,
-    /// Modifies the host's key responses, for example to imitate Serf or an older release.
+    /// Modifies the host's key responses, for example to imitate Serf.
     pub edit_response: fn(&mut KeyResponse<'_>),
     /// The requests received from peers, such as `install`. One that releases the lease has the prefix
     /// `last`.
@@ -337,9 +337,12 @@ impl Cluster {
     }
 }
 
+/// The plan for an ordinary rotation that waits five seconds for a member that has left.
 pub fn ordinary_plan() -> Plan {
-    let skip = Default::default();
-    Plan::Ordinary { skip }
+    Plan::Ordinary {
+        skip: Default::default(),
+        rejoin_wait: Duration::from_secs(5),
+    }
 }
 
 /// The plan for an exclusive rotation of all three hosts to the test key `number`.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use fyrd_keys::{Fingerprint, Key, Keyring};
 
-use super::Step;
+use super::REJOIN_WAIT;
 use crate::serf::keyring::KeyBytes;
 use crate::serf::{KeyReport, MemberStatus};
 
@@ -156,6 +156,9 @@ pub enum Plan {
     Ordinary {
         /// Members that the rotation does not wait for while they are not alive.
         skip: BTreeSet<String>,
+        /// How long to wait for each member that has just left, in case it is rebooting. The wait also ends once the
+        /// member has been gone for that long, and for at least two minutes.
+        rejoin_wait: Duration,
     },
     /// Sends a new key to selected hosts only, and removes all their other keys, which locks out every other
     /// member. Pauses at [`Progress::Switched`].
@@ -165,11 +168,6 @@ pub enum Plan {
         /// The hosts that receive the key. This node is always included.
         hosts: BTreeSet<String>,
     },
-    /// Like `Exclusive`, but the caller requests each step and selects its hosts with [`Command::Step`].
-    Stepwise {
-        /// The new key.
-        key: Key,
-    },
     /// Removes the key of an unfinished exclusive rotation from all members. This node must still have that
     /// key as a held-back key.
     Withdrawal {
@@ -178,15 +176,16 @@ pub enum Plan {
         /// True to proceed without the members that are not alive.
         is_forced: bool,
     },
-    /// Like `Ordinary`, but the wait for a member that has just left is independent of the rotation's timeout.
-    #[doc(hidden)]
-    OrdinaryWithRejoinWait {
-        /// Members that the rotation does not wait for while they are not alive.
-        skip: BTreeSet<String>,
-        /// How long to wait for each such member. The wait also ends once the member has been gone for
-        /// that long, and for at least two minutes.
-        rejoin_wait: Duration,
-    },
+}
+
+impl Plan {
+    /// The plan of `fyrd keys rotate` without flags.
+    pub fn ordinary() -> Plan {
+        Plan::Ordinary {
+            skip: BTreeSet::new(),
+            rejoin_wait: REJOIN_WAIT,
+        }
+    }
 }
 
 /// An operator's command to a running rotation.
@@ -208,13 +207,6 @@ pub enum Command {
     Store(Vec<String>),
     /// After [`Progress::Switched`]: remove the old keys.
     Finish,
-    /// Runs one step of a [`Plan::Stepwise`]. [`Progress::Stepped`] follows.
-    Step {
-        /// The step to run.
-        step: Step,
-        /// The hosts on which to run it.
-        members: BTreeSet<String>,
-    },
     /// Stops the rotation without undoing its completed steps.
     Cancel,
 }
@@ -231,15 +223,10 @@ pub enum Progress {
     Surveyed(KeyReport),
     /// All members encrypt with the new key, and no key has been removed.
     Switched,
-    /// A [`Command::Step`] has finished. Lists the hosts that have not confirmed it.
-    Stepped(Doubts),
     /// All members have confirmed the last step.
     Done {
         /// The number of members that took part.
         members: usize,
-        /// The members that run Serf or an older release. They do not support leases, and are not protected
-        /// against an active attacker.
-        older: BTreeSet<String>,
     },
     /// The rotation has stopped without completing.
     Stopped(Stop),

@@ -476,8 +476,7 @@ mod tests {
 
     /// Starts an ordinary rotation from `K1` to `K2`, and lets it install the new key.
     async fn start_switch(agent: &Handle) -> RotationHandle {
-        let skip = Default::default();
-        let mut lead = start_rotation(agent, Plan::Ordinary { skip }).await;
+        let mut lead = start_rotation(agent, Plan::ordinary()).await;
         assert!(matches!(next_report(&mut lead).await, Progress::Surveyed(_)));
         let switch = rotation::Command::Switch {
             new: key(K2),

@@ -30,7 +30,7 @@ pub(super) fn open(
     let pair = HostKey::open(keyring)?;
     let is_foreign = match list.and_then(|list| list.owner.as_ref()) {
         Some(owner) => owner.key == pair.id() && owner.name != storable_name(node.name),
-        // Older versions do not record the owner.
+        // The list is missing, or has no record of its owner.
         None => node.has_foreign_snapshot,
     };
     if !is_foreign {

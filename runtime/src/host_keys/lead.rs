@@ -26,7 +26,6 @@ pub struct Rotation {
     new_key: Option<NewKey>,
     /// The excluded hosts, until the others have been told to revoke their keys.
     exclusion: Option<Exclusion>,
-    is_stepwise: bool,
 }
 
 /// The new key of a rotation.
@@ -43,9 +42,10 @@ pub struct NewKey {
 /// The options of a rotation that excludes hosts.
 #[derive(Debug, Default)]
 pub struct ExclusiveOptions {
-    /// The hosts that get the key, and the rule by which they were chosen. `None` if the client names the hosts of each
-    /// step.
-    pub chosen: Option<(BTreeSet<String>, Exclusion)>,
+    /// The hosts that get the key.
+    pub recipients: BTreeSet<String>,
+    /// The rule by which they were chosen.
+    pub exclusion: Exclusion,
     /// The cipher of the new key; `None` keeps the present one.
     pub cipher: Option<Cipher>,
 }
@@ -60,7 +60,6 @@ impl Rotation {
     ) -> Result<Rotation, Problem> {
         let id = SysRng.try_next_u64().map_err(|error| error.to_string())?;
         let id = RotationId(NonZeroU64::new(id).unwrap_or(NonZeroU64::MIN));
-        let is_stepwise = matches!(plan, Plan::Stepwise { .. });
         let handle = driver.start_rotation(id, plan, timeout).await;
         Ok(Rotation {
             handle: handle.map_err(|stopped| stopped.to_string())?,
@@ -68,7 +67,6 @@ impl Rotation {
             hosts: hosts.cloned(),
             new_key: None,
             exclusion: None,
-            is_stepwise,
         })
     }
 
@@ -94,27 +92,16 @@ impl Rotation {
         let key =
             Key::generate(cipher.unwrap_or(Cipher::Aes256Gcm), fill).map_err(|error| error.to_string())?;
 
-        let (plan, recipients, exclusion) = match options.chosen {
-            Some((chosen, exclusion)) => {
-                let plan = Plan::Exclusive {
-                    key: key.clone(),
-                    hosts: chosen,
-                };
-                (plan, hosts.recipients(&exclusion).await?, Some(exclusion))
-            }
-            None => (Plan::Stepwise { key: key.clone() }, hosts.trusted().await?, None),
+        let plan = Plan::Exclusive {
+            key: key.clone(),
+            hosts: options.recipients,
         };
-
+        let recipients = hosts.recipients(&options.exclusion).await?;
         let new_key = NewKey::new(driver, key, recipients).await?;
         let mut rotation = Rotation::start(driver, Some(hosts), plan, timeout).await?;
         rotation.new_key = Some(new_key);
-        rotation.exclusion = exclusion;
+        rotation.exclusion = Some(options.exclusion);
         Ok(rotation)
-    }
-
-    /// True if the client drives the rotation one step at a time.
-    pub fn is_stepwise(&self) -> bool {
-        self.is_stepwise
     }
 
     /// The new key.

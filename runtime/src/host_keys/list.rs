@@ -17,8 +17,7 @@ use super::statement::{Claim, Statement, StoredStatement, split_fields};
 /// The number of former primary keys that a recovery token can replace.
 pub const MAX_RETIRED_KEYS: usize = 64;
 
-/// The prefix of the record for an offline host. It is a comment, because released versions report unknown records as
-/// errors.
+/// The prefix of the record for an offline host. In the file, that record has the form of a comment.
 const ABSENT_PREFIX: &str = "# absent since key";
 
 /// The parsed file. It lists every host that has ever been a member, so the tables and the names in them are

@@ -226,7 +226,7 @@ impl<'v> ListingBuilder<'v> {
                 .get(name)
                 .is_some_and(|seen| seen.presented == PresentedKey::NoKey)
         {
-            let remark = "cannot take part: it runs Serf or an older Fyrd, or has no keyring_file";
+            let remark = "cannot take part: it runs Serf, or has no keyring_file";
             return (KeyState::NoKey, remark.to_owned());
         }
 
@@ -384,7 +384,7 @@ mod tests {
             "has another key now, {}, which is not trusted",
             key(10).fingerprint()
         );
-        let no_key = "cannot take part: it runs Serf or an older Fyrd, or has no keyring_file";
+        let no_key = "cannot take part: it runs Serf, or has no keyring_file";
         let expected = [
             (
                 " space",

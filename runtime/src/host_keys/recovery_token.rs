@@ -182,7 +182,6 @@ fn token_plaintext(list: &HostList, key: &Key, address: &str, replaced: &str) ->
         .map(|entry| format!("\n{} {}", entry.by, entry.statement))
         .collect();
 
-    // Older versions read the lines as further fingerprints, which match nothing.
     Zeroizing::new([key.to_text().as_str(), address, &fingerprints.join(" "), &lines].join(" "))
 }
 

@@ -64,7 +64,7 @@ struct UnsavedEvents {
 
 impl HostKeys {
     /// Starts the exchange with the list that [`HostKeys::open`] has read. Call this before the driver runs: a node
-    /// without the exchange answers like an older version, so its peers would postpone their statements for hours.
+    /// without the exchange answers with its member report, so its peers would postpone their statements for hours.
     pub(crate) async fn start_key_exchange(&self) {
         let list = self.cached_list();
         // The list has no owner if its file is unreadable. The first successful update then starts the exchange.

@@ -169,7 +169,7 @@ impl Run {
     ) {
         self.log(format!("{} rotates the key", self.world.host(leader).name()));
         self.rotation.has_begun = true;
-        let plan = Plan::OrdinaryWithRejoinWait {
+        let plan = Plan::Ordinary {
             skip,
             rejoin_wait: REJOIN_WAIT,
         };

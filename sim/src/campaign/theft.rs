@@ -13,7 +13,7 @@ use super::{Role, Run, Theft, Trouble};
 use crate::check::{Finding, ManualRekeySucceeds, Readable, TrueSuccess};
 use crate::thief::{Tactic, Thief, draw_key};
 use crate::{HostId, Power};
-use fyrd_core::rotation::{Change, Plan, Progress};
+use fyrd_core::rotation::{Change, Plan, Progress, REJOIN_WAIT};
 
 /// The faults that are injected during this phase, if the plan includes them.
 const THEFT_PHASE_FAULTS: [Trouble; 4] = [
@@ -68,7 +68,11 @@ impl Run {
         let skip = self.names_of_down_hosts();
         let key = draw_key(&mut self.rng);
         self.log(format!("{} rotates to {key:?}", leader.0));
-        self.world.rotate(leader, Plan::Ordinary { skip }, key, |_| {});
+        let plan = Plan::Ordinary {
+            skip,
+            rejoin_wait: REJOIN_WAIT,
+        };
+        self.world.rotate(leader, plan, key, |_| {});
 
         let is_surveying = |run: &Run| {
             let rotation = run.world.host(leader).keys.led.last().expect("a rotation");

@@ -217,10 +217,7 @@ fn serf_members_send_no_report_and_log_no_query() {
     // A Serf agent supports only plain `members`.
     let refused = serf.cli_as(Kind::Fyrd, &["members", "-long"]);
     assert_eq!(refused.code, Some(1));
-    assert!(
-        refused.stdout.contains("it is Serf, or an older version of Fyrd"),
-        "{refused:?}"
-    );
+    assert!(refused.stdout.contains("it runs Serf"), "{refused:?}");
     assert_eq!(
         serf.cli_as(Kind::Fyrd, &["wait", "-name=a"]).success(),
         "a is alive\n"

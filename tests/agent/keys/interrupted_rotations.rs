@@ -7,7 +7,7 @@ use fyrd_agent::rpc::types::{RotateAction, RotateEvent, RotateRequest};
 
 use crate::support::disk::Disk;
 use crate::support::keys::{OTHER_KEY, fingerprint, keys_here};
-use crate::support::theft::{cluster, keys, rotate, with_keyring};
+use crate::support::theft::{cluster, exclusion_request, keys, rotate, rotate_until, with_keyring};
 use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until, wait_all_alive};
 
 fn with_clients<const N: usize>(agent: &Agent, test: impl AsyncFnOnce([Client; N])) {
@@ -83,15 +83,10 @@ fn a_manually_installed_key_locks_the_keyring_and_steps_are_idempotent() {
 fn the_key_of_an_interrupted_rotation_is_listed_and_can_be_removed() {
     let [lead, n2, n3, lost] = cluster();
     with_clients(&lead, async |[mut client]| {
-        for (step, host) in [
-            ("begin", "lead"),
-            ("install", "n2"),
-            ("install", "n3"),
-            ("use", "n2"),
-        ] {
-            let answer = client.rotate_without(step, vec![host.to_owned()]).await;
-            assert_eq!(answer.expect("an answer").doubts, [].into());
-        }
+        rotate_until(&mut client, exclusion_request(), |event| {
+            event == RotateEvent::Switched
+        })
+        .await;
     });
 
     let held = fingerprint(&keys(&n2)[0]);
@@ -134,32 +129,12 @@ fn the_key_of_an_interrupted_rotation_is_listed_and_can_be_removed() {
 fn a_rotation_blocks_other_rotations_until_its_rpc_connection_closes() {
     let [lead, n2, n3, lost] = cluster();
     with_clients(&lead, async |[mut first, mut second]| {
-        let mut request = RotateRequest {
-            action: RotateAction::Exclude,
-            members: vec!["n2".to_owned(), "n3".to_owned(), "lost".to_owned()],
-            since: "2026-06-01".to_owned(),
-            timeout: 30_000_000_000,
-            ..RotateRequest::default()
-        };
-        loop {
-            match first
-                .rotate(std::mem::take(&mut request))
-                .await
-                .expect("progress")
-                .event
-            {
-                RotateEvent::Switched => break,
-                event => assert_ne!(event, RotateEvent::Stopped),
-            }
-        }
+        let mut request = exclusion_request();
+        request.members.push("lost".to_owned());
+        rotate_until(&mut first, request, |event| event == RotateEvent::Switched).await;
 
-        for (step, why) in [("remove", "on this connection"), ("begin", "another rotation")] {
-            let refused = second.rotate_without(step, vec!["n2".to_owned()]).await;
-            assert!(
-                refused.is_err_and(|error| error.to_string().contains(why)),
-                "{step}"
-            );
-        }
+        let refused = second.recovery_tokens(vec!["n2".to_owned()]).await;
+        assert!(refused.is_err_and(|error| error.to_string().contains("on this connection")));
         let refused = rotate(&n2, &["-without=lost"]);
         assert!(
             refused.stdout.contains("another rotation, led by lead")

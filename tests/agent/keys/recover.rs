@@ -418,7 +418,7 @@ fn serf_confirms_a_key_but_cannot_take_one() {
 
     let refused = recover(&serf, NEW);
     assert!(
-        refused.code == Some(1) && refused.stdout.contains("'fyrd keys install -here'"),
+        refused.code == Some(1) && refused.stdout.contains("needs a restart with the key"),
         "{refused:?}"
     );
 }

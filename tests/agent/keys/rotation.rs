@@ -226,7 +226,12 @@ fn rotations_under_load_lose_no_event_and_no_member() {
         step("s1", Kind::Fyrd, &["keys", &remove(K2)]);
         assert_eq!(cluster.keys_in_files(), [K3]);
 
-        for agent in ["f2", "s2"] {
+        let refused = cluster.agent("s2").cli_as(Kind::Fyrd, &["keys", "rotate"]);
+        assert!(
+            refused.code == Some(1) && refused.stdout.contains("the agent runs Serf"),
+            "{refused:?}"
+        );
+        for agent in ["f1", "f2"] {
             let output = step(agent, Kind::Fyrd, &["keys", "rotate"]);
             let keys = cluster.keys_in_files();
             assert!(!output.contains(&keys[0][..8]), "the new key is shown");

@@ -3,9 +3,9 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Instant;
 
 use fyrd_agent::rpc::client::Client;
+use fyrd_agent::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotationStage};
 use fyrd_core::serf::host_keys::ticket;
 use fyrd_keys::packet::stream_block_len;
 use fyrd_keys::{HostKey, Key, Keyring, KnownHosts, STREAM_HEADER_LEN};
@@ -13,8 +13,10 @@ use fyrd_keys::{HostKey, Key, Keyring, KnownHosts, STREAM_HEADER_LEN};
 use crate::support::embedded::{block_on, builder_on};
 use crate::support::port::Port;
 use crate::support::rough::LossyProxy;
-use crate::support::theft::{assert_excluded, cluster, keys, rotate, with_known_hosts};
-use crate::support::{Agent, AgentBuilder, KEY_32, TIMEOUT, run_in_parallel, until, wait_all_alive};
+use crate::support::theft::{
+    assert_excluded, cluster, exclusion_request, keys, rotate, rotate_until, with_known_hosts,
+};
+use crate::support::{Agent, AgentBuilder, KEY_32, run_in_parallel, until, wait_all_alive};
 
 #[test]
 fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
@@ -64,9 +66,11 @@ fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
             "{}",
             output.stderr
         );
-        for needless in ["older version", "To bring another host back"] {
-            assert!(!output.stderr.contains(needless), "{}", output.stderr);
-        }
+        assert!(
+            !output.stderr.contains("To bring another host back"),
+            "{}",
+            output.stderr
+        );
         let output = output.success();
         assert!(output.ends_with("the only key on 3 hosts.\n"), "{output}");
 
@@ -111,43 +115,39 @@ fn an_interrupted_exclusion_can_be_finished_from_another_host() {
     assert_excluded(&lost, KEY_32, &[&lead, &n2, &n3]);
 }
 
-/// The steps of a rotation, in the order of the command.
-const STEPS: [(&str, &str); 9] = [
-    ("begin", "lead"),
-    ("install", "n2"),
-    ("install", "n3"),
-    ("use", "n2"),
-    ("use", "n3"),
-    ("use", "lead"),
-    ("remove", "n2"),
-    ("remove", "n3"),
-    ("remove", "lead"),
-];
-
-/// The client stops after some of the steps, and then the leader's agent is killed too.
+/// The leader is killed while `n3` has yet to install the new key or to remove the old one, or between these steps.
 #[test]
 fn another_host_can_finish_an_exclusion_after_a_leader_crash_at_any_step() {
-    run_in_parallel(&[2, 4, 5, 7, 8], |&taken| {
+    use RotationStage::{Install, Remove, Use};
+
+    run_in_parallel(&[Install, Use, Remove], |&stage| {
         let [mut lead, n2, n3, lost] = cluster();
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             let address = format!("127.0.0.1:{}", lead.rpc_port());
             let mut client = Client::connect(&address, None).await.expect("the agent");
-            for (step, host) in &STEPS[..taken] {
-                let started_at = Instant::now();
-                loop {
-                    let doubts = client.rotate_without(step, vec![(*host).to_owned()]).await;
-                    let doubts = doubts.expect("an answer").doubts;
-                    if doubts.is_empty() {
-                        break;
-                    }
-                    assert!(started_at.elapsed() < TIMEOUT, "{step}: {doubts:?}");
-                }
+            if stage == Install {
+                n3.signal("STOP");
+                rotate_until(&mut client, exclusion_request(), |_| keys(&n2).len() == 2).await;
+            } else {
+                rotate_until(&mut client, exclusion_request(), |event| {
+                    event == RotateEvent::Switched
+                })
+                .await;
             }
+            if stage == Remove {
+                n3.signal("STOP");
+                let finish = RotateRequest {
+                    action: RotateAction::Finish,
+                    ..RotateRequest::default()
+                };
+                rotate_until(&mut client, finish, |_| keys(&n2).len() == 1).await;
+            }
+            lead.kill();
         });
 
-        lead.kill();
+        n3.signal("CONT");
         lead.restart();
         let others = [&lead, &n2, &n3];
         until("all others see each other", || {

@@ -19,8 +19,8 @@ pub(super) async fn require_encryption(client: &mut Client) -> Result<(), Failur
     }
 }
 
-/// The agent's statistic that lists its held-back keys. `None` if the agent does not encrypt, or cannot run a
-/// rotation: Serf and older releases. Those close the connection on a `rotate` request, so check this first.
+/// The agent's statistic that lists its held-back keys. `None` if the agent does not encrypt, or runs Serf.
+/// Serf closes the connection on a `rotate` request, so check this first.
 pub(super) async fn read_held_back_keys(client: &mut Client) -> Result<Option<String>, ClientError> {
     read_stat(client, stats::HELD_BACK).await
 }
@@ -36,7 +36,7 @@ pub(super) async fn is_locked_out(client: &mut Client) -> bool {
 }
 
 /// Sends a read-only `rotate` request, such as `Grants` or `Inspect`. The response is empty if the agent has
-/// no host keys, or is too old to support the request.
+/// no host keys.
 pub(super) async fn query_rotation_state(
     client: &mut Client,
     action: RotateAction,

@@ -65,16 +65,10 @@ pub(super) async fn run(
 
     let mut answer = client.hosts(request.clone()).await.map_err(rpc::failed(failed))?;
 
-    let own = answer
-        .hosts
-        .iter()
-        .find(|host| host.is_own && !host.state.is_empty());
     if request.renew || !request.tokens.is_empty() {
-        // An older agent ignores the fields that it does not know.
-        let own = own.ok_or_else(|| {
-            Failure::error(format!("{failed}: the agent is too old. Upgrade and restart it"))
-        })?;
-        if request.renew {
+        if request.renew
+            && let Some(own) = answer.hosts.iter().find(|host| host.is_own)
+        {
             terminal.line(format!(
                 "==> The new host key is {}. The agent will announce it to all other hosts.",
                 own.fingerprint
@@ -117,15 +111,7 @@ pub(super) fn print_tokens(terminal: &mut Terminal<'_>, tokens: &BTreeMap<String
         return;
     }
 
-    // The output on a pipe is a released interface.
-    let command = if terminal.is_screen() {
-        "recover"
-    } else {
-        "install -here"
-    };
-    terminal.line(format!(
-        "==> On each host, pass its recovery token to 'fyrd keys {command}' on standard input:"
-    ));
+    terminal.line("==> On each host, pass its recovery token to 'fyrd keys recover' on standard input:");
     for (name, token) in tokens {
         terminal.line(format!("\n{}:\n{token}", word(name)));
     }
@@ -147,17 +133,6 @@ pub(super) async fn print_revocations(terminal: &mut Terminal<'_>, client: &mut 
 /// The default for `-since`, the assumed date of the theft, as YYYY-MM-DD.
 pub(super) fn default_since() -> String {
     (chrono::Utc::now().date_naive() - chrono::Days::new(DEFAULT_DAYS_SINCE_THEFT)).to_string()
-}
-
-/// The state of a host key, such as "trusted". It is derived from other fields if the agent is too old to
-/// report it.
-pub(super) fn host_key_state(host: &HostReport) -> &str {
-    match host.state.as_str() {
-        "" if host.is_usable => "trusted",
-        "" if host.fingerprint.is_empty() => "no-key",
-        "" => "changed",
-        state => state,
-    }
 }
 
 fn table_row(host: &HostReport) -> Vec<String> {
@@ -225,7 +200,7 @@ impl<'a> RotationReadiness<'a> {
             } else {
                 "offline"
             }),
-            state: host_key_state(host),
+            state: &host.state,
             own: host.is_own,
             fingerprint: non_empty(&host.fingerprint),
             known_since: non_empty(&host.day),

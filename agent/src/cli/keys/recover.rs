@@ -37,7 +37,9 @@ pub(super) async fn run(
     rpc::stats(client).await?;
     let recovering = client.recover_key(RecoverKeyRequest { force, key: input });
     let response = match Progress::start().wait(terminal, PROGRESS_TEXT, recovering).await {
-        Err(ClientError::Unsupported) => return Err(Failure::error(format!("{FAILURE}: {OLD_AGENT_ERROR}"))),
+        Err(ClientError::Unsupported) => {
+            return Err(Failure::error(format!("{FAILURE}: {SERF_AGENT_ERROR}")));
+        }
         response => response.map_err(rpc::failed(FAILURE))?,
     };
 
@@ -71,7 +73,5 @@ const PROGRESS_TEXT: &str = "Trying the key on the known hosts";
 const EMPTY_INPUT_ADVICE: &str =
     "pipe in the key that 'fyrd keys export' prints on a host that took part in the rotation";
 
-const OLD_AGENT_ERROR: &str = "the running agent does not support this command. If it is Fyrd 0.1.17, has a \
-    snapshot or a keyring file, and has kept running since before the key change, pipe the key to \
-    'fyrd keys install -here', then run 'fyrd keys use -here' and 'fyrd keys remove -here'. For other cases, \
-    including Serf, see docs/key-recovery.md#older-agents-and-serf";
+const SERF_AGENT_ERROR: &str = "the agent runs Serf, which needs a restart with the key; see \
+    docs/key-recovery.md#restart-with-the-key";

@@ -46,8 +46,8 @@ pub(super) struct WaitNotice {
 }
 
 impl WaitNotice {
-    /// `wait` applies unless the agent confirms another one. It is capped, because `use`, `remove` and older
-    /// agents never wait longer than [`REJOIN_WAIT`].
+    /// `wait` applies unless the agent confirms another one. It is capped, because `use` and `remove`
+    /// never wait longer than [`REJOIN_WAIT`].
     pub fn new(wait: Duration) -> WaitNotice {
         WaitNotice {
             wait: wait.min(REJOIN_WAIT),

@@ -168,12 +168,6 @@ impl Survey {
         }
     }
 
-    /// True if the agent's member list has not changed since the survey. This asks only the agent.
-    pub async fn is_member_list_unchanged(&self, client: &mut Client) -> Result<bool, ClientError> {
-        let now = MembersByStatus::new(&all_known_members(client).await?);
-        Ok(now.alive == self.alive && now.failed_or_leaving == self.failed_or_leaving)
-    }
-
     /// True if all known members were asked, answered, and agreed.
     pub fn is_confirmed_by_all(&self) -> bool {
         self.error.is_empty()

@@ -79,8 +79,8 @@ fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
             ),
             None => {
                 return Some(format!(
-                    "cannot tell whether {names} will keep this change after a restart (Serf, an older Fyrd, \
-                     or no answer). On hosts without a keyring file, put the current key in the \
+                    "cannot tell whether {names} will keep this change after a restart (Serf, or no \
+                     answer). On hosts without a keyring file, put the current key in the \
                      configuration ('fyrd keys export' shows it)."
                 ));
             }

@@ -145,7 +145,7 @@ pub(super) async fn rotate(
     }
 }
 
-/// Runs one step of a rotation that excludes a host.
+/// Creates recovery tokens with the new key of the client's rotation.
 pub(super) async fn rotate_without(
     backend: &impl Backend,
     reply: &Reply,

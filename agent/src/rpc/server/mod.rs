@@ -141,7 +141,7 @@ pub trait Backend: Clone + 'static {
         slot: &mut Option<Rotation>,
         request: RotateRequest,
     ) -> Result<RotateResponse, Problem>;
-    /// Runs one step of a rotation that excludes a host, on these members.
+    /// Creates recovery tokens for these members, with the new key of the rotation in `slot`.
     async fn rotate_without(
         &self,
         slot: &mut Option<Rotation>,

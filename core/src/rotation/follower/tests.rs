@@ -284,10 +284,8 @@ fn a_revocation_is_stored_only_if_authenticated_with_the_new_key() {
 fn a_follower_refuses_to_undo_a_completed_rotation() {
     let mut host = Host::new("a", 0);
     host.set_ring(ring(&[NEW]));
-    assert_eq!(
-        send_order(&mut host, NEW, Step::Remove.as_str(), ""),
-        Some(Reply::Done(None))
-    );
+    let reply = send_order(&mut host, NEW, Step::Remove.as_str(), "status");
+    assert!(matches!(reply, Some(Reply::Done(_))), "{reply:?}");
     let reply = send_order(&mut host, NEW, CONTROL_STEP, &Control::Withdraw(1).to_string());
     assert!(matches!(reply, Some(Reply::Failed(_))), "{reply:?}");
 }
@@ -366,15 +364,6 @@ fn a_manual_key_change_stops_a_rotation_only_if_it_is_saved() {
         assert_eq!(matches!(cluster.last_progress(), Progress::Stopped(_)), is_saved);
         assert_eq!(cluster.a.node.missed_primary_key_change().is_none(), is_saved);
     }
-}
-
-#[test]
-fn a_rotation_without_a_lease_stops_when_another_leader_changes_the_keyring() {
-    let mut cluster = Cluster::new();
-    cluster.start(Plan::Stepwise { key: key(NEW) }, 10);
-    start_exclusive_on_b(&mut cluster);
-    cluster.run(300);
-    assert_eq!(cluster.expect_stopped().cause, Cause::Superseded);
 }
 
 #[test]

@@ -7,8 +7,8 @@
 //!
 //! A [`Doubt`] is the reason why a member has not confirmed a task.
 //!
-//! See [`crate::rotation`] for the terms *ordinary rotation*, *exclusive rotation*, *held-back key*, *stepwise
-//! rotation* and *withdrawal*.
+//! See [`crate::rotation`] for the terms *ordinary rotation*, *exclusive rotation*, *held-back key* and
+//! *withdrawal*.
 
 mod requests;
 mod roster;
@@ -22,7 +22,7 @@ use fyrd_keys::{Key, Keyring};
 use super::follower::{Follower, Interference};
 use super::{
     Cause, Command, Context, Doubt, Doubts, JobId, NOTE_MAX, Plan, Primary, Progress, RotationId, Stage,
-    Step, Stop, report_progress,
+    Stop, report_progress,
 };
 use crate::serf::{KeyReport, QueryKey};
 use crate::time::Time;
@@ -43,11 +43,6 @@ const REQUESTS_IN_FLIGHT_MAX: usize = 512;
 /// other rotations.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time after which a [`Command::Step`] reports the hosts that have not confirmed it, in probe timeouts, and its
-/// minimum. Installing a key takes two requests.
-const STEP_PROBE_TIMEOUTS: u32 = 4;
-const STEP_TIMEOUT_MIN: Duration = Duration::from_secs(3);
-
 /// How long a task may take before the leader reports which members it is waiting for.
 const WAITING_REPORT_DELAY: Duration = Duration::from_millis(500);
 
@@ -60,7 +55,6 @@ const DRAIN_TIME: Duration = Duration::from_millis(500);
 enum Kind {
     Ordinary,
     Exclusive,
-    Stepwise,
     Withdrawal,
 }
 
@@ -68,7 +62,7 @@ impl Kind {
     /// Returns true if the new key is encrypted separately for each host, and authenticates all later
     /// requests.
     fn is_exclusive(self) -> bool {
-        matches!(self, Kind::Exclusive | Kind::Stepwise)
+        self == Kind::Exclusive
     }
 }
 
@@ -191,10 +185,9 @@ impl Leader {
         }
 
         let mut key = None;
-        let mut rejoin_wait = timeout;
+        let mut rejoin_wait = Duration::ZERO;
         let (kind, scope, tasks) = match plan {
-            Plan::Ordinary { skip } => (Kind::Ordinary, Scope::AllBut(skip), vec![Task::Survey]),
-            Plan::OrdinaryWithRejoinWait {
+            Plan::Ordinary {
                 skip,
                 rejoin_wait: wait,
             } => {
@@ -209,10 +202,6 @@ impl Leader {
                     Scope::Chosen(hosts),
                     vec![Task::Install, Task::Use],
                 )
-            }
-            Plan::Stepwise { key: new } => {
-                key = Some(new);
-                (Kind::Stepwise, Scope::Chosen(BTreeSet::new()), Vec::new())
             }
             Plan::Withdrawal {
                 fingerprint,
@@ -240,12 +229,6 @@ impl Leader {
         if !kind.is_exclusive() {
             cx.node.advance_query_clock();
         }
-        let is_paused = kind == Kind::Stepwise;
-        let timeout = if kind == Kind::Stepwise {
-            STEP_TIMEOUT_MIN.max(cx.node.profile().probe_timeout * STEP_PROBE_TIMEOUTS)
-        } else {
-            timeout
-        };
         Ok(Leader {
             id,
             kind,
@@ -260,7 +243,7 @@ impl Leader {
             open_task_count: 0,
             highest_open_task_count: 0,
             has_all_tasks: kind == Kind::Withdrawal,
-            is_paused,
+            is_paused: false,
             mode: Mode::Forward,
             primary_key_state: Primary::Unchanged,
             peers: BTreeMap::new(),
@@ -272,7 +255,7 @@ impl Leader {
             timeout,
             started_at: cx.now,
             task_opened_at: cx.now,
-            deadline: cx.now + if is_paused { PAUSE_TIMEOUT } else { timeout },
+            deadline: cx.now + timeout,
             last_pass: cx.now,
             next_pass: cx.now,
             competing_leader: None,
@@ -333,15 +316,6 @@ impl Leader {
             (Command::Finish, Kind::Exclusive) => {
                 self.tasks.push(Task::RemoveOthers);
                 self.has_all_tasks = true;
-            }
-            (Command::Step { step, members }, Kind::Stepwise) => {
-                self.tasks = vec![match step {
-                    Step::Install => Task::Install,
-                    Step::Use => Task::Use,
-                    Step::Remove => Task::RemoveOthers,
-                }];
-                self.select_step_hosts(cx, members);
-                self.open_task_count = 1;
             }
             _ => return,
         }
@@ -404,10 +378,6 @@ impl Leader {
         let is_confirmed = self.all_have_confirmed();
         if self.is_paused && is_late {
             self.stop(cx, Cause::Cancelled);
-        } else if self.kind == Kind::Stepwise {
-            if !self.is_paused && (is_confirmed || is_late) {
-                self.end_step(cx);
-            }
         } else if is_confirmed {
             self.advance_after_confirmation(cx);
         } else if is_late {
@@ -471,27 +441,9 @@ impl Leader {
         report_progress(cx, self.id, progress);
     }
 
-    /// Reports the result of a [`Command::Step`]. Then ends the rotation if it is complete, or pauses it.
-    fn end_step(&mut self, cx: &mut Context<'_>) {
-        let doubts = self.unconfirmed_members();
-        let has_own_turn = matches!(&self.scope, Scope::Chosen(hosts) if hosts.contains(&*self.local_name));
-        let is_complete = self.tasks == [Task::RemoveOthers] && has_own_turn && doubts.is_empty();
-        report_progress(cx, self.id, Progress::Stepped(doubts));
-        if is_complete {
-            self.succeed(cx);
-            return;
-        }
-        self.abandon_requests(cx);
-        self.open_task_count = 0;
-        self.is_paused = true;
-        self.deadline = cx.now + PAUSE_TIMEOUT;
-    }
-
     fn succeed(&mut self, cx: &mut Context<'_>) {
-        let older = self.peers.iter().filter(|(_, peer)| !peer.supports_leases);
         self.final_report = Some(Progress::Done {
             members: self.peers.len(),
-            older: older.map(|(name, _)| name.to_string()).collect(),
         });
         self.set_mode(cx, Mode::Release);
     }
@@ -673,8 +625,8 @@ impl Leader {
             .iter()
             .filter(|(_, peer)| peer.confirmed_task_count < self.open_task_count);
         let doubt = |peer: &Peer| {
-            let is_unconfirmed = peer.has_pending_request() || self.kind == Kind::Stepwise;
-            peer.blocking_reason().or(is_unconfirmed.then_some(Doubt::Silent))
+            peer.blocking_reason()
+                .or(peer.has_pending_request().then_some(Doubt::Silent))
         };
         behind
             .filter_map(|(name, peer)| Some((name.to_string(), doubt(peer)?)))

@@ -15,8 +15,7 @@ use fyrd_keys::Key;
 use super::{Kind, Leader, Mode, RequestId, Task};
 use crate::rotation::follower::{Follower, Source};
 use crate::rotation::messages::{
-    self, Binding, CHALLENGE_PREFIX, CONTROL_STEP, Challenge, Control, REFUSAL_PREFIX, Reply, STATUS_REQUEST,
-    Step,
+    self, Binding, CONTROL_STEP, Challenge, Control, REFUSAL_PREFIX, Reply, STATUS_REQUEST, Step,
 };
 use crate::rotation::{Context, Doubt, Job, JobId, Primary};
 use crate::serf::keyring::{KeyBytes, KeyOp, KeyText};
@@ -103,12 +102,7 @@ impl Leader {
             matches!(kind, RequestKind::UseFallbackKey | RequestKind::ReleaseLease);
         peer.may_have_lease |= !self.kind.is_exclusive();
 
-        let is_needless = match kind {
-            RequestKind::Task(Task::StoreNote(_)) => !peer.supports_leases,
-            RequestKind::Task(Task::StopUsing | Task::Withdraw) => !peer.has_held_back_key,
-            _ => false,
-        };
-        if is_needless {
+        if matches!(kind, RequestKind::Task(Task::StopUsing | Task::Withdraw)) && !peer.has_held_back_key {
             peer.confirmed_task_count += 1;
             self.schedule_next_pass();
             return;
@@ -127,8 +121,7 @@ impl Leader {
 
         // A host that was reset, for example after a refutation, proves by a lease renewal that it still has
         // the key. Resending the key could fail: members that already encrypt with it would not relay it.
-        let can_prove_key = self.kind == Kind::Exclusive && peer.has_installed_key && peer.supports_leases;
-        let needs_key = kind == RequestKind::Task(Task::Install) && !can_prove_key
+        let needs_key = kind == RequestKind::Task(Task::Install) && !peer.has_installed_key
             || peer.needs_key_resent && kind != RequestKind::ReleaseLease;
         let rotation = self.id.0.get();
         let (step, text) = match kind {
@@ -241,10 +234,9 @@ impl Leader {
                     .decrypt_reply(&context, answer)
                     .unwrap_or_else(|| parse_refusal(answer));
                 if let (Reply::Done(_), Some(peer)) = (&reply, self.peers.get_mut(&name)) {
-                    peer.supports_leases = challenge.starts_with(CHALLENGE_PREFIX);
                     peer.has_installed_key = true;
                     peer.needs_key_resent = false;
-                    peer.may_have_lease = peer.supports_leases;
+                    peer.may_have_lease = true;
                     // The key was resent for a later task, which the member has yet to confirm.
                     if request.kind != RequestKind::Task(Task::Install) {
                         return;
@@ -541,11 +533,10 @@ impl Leader {
             return Reply::Done(status);
         }
 
-        // An older Fyrd reports no primary key while it has a held-back key. Serf reports one since 0.9.4.
-        let holds_back = status.map_or(response.primary_key.is_empty(), |status| status.has_held_back_key);
+        let holds_back = status.is_some_and(|status| status.has_held_back_key);
         let objection = match self.kind {
-            Kind::Withdrawal => self.find_withdrawal_conflict(&response, holds_back && status.is_none()),
-            _ if holds_back && status.is_some() => Some(HELD_BACK_KEY_ERROR),
+            Kind::Withdrawal => self.find_withdrawal_conflict(&response),
+            _ if holds_back => Some(HELD_BACK_KEY_ERROR),
             _ => self.find_list_conflict(name, kind, &response),
         };
 
@@ -573,7 +564,7 @@ impl Leader {
         if self.has_confirmed(peer, Task::Use) && ![new.as_str(), ""].contains(&list.primary_key) {
             return Some("does not encrypt with the new key");
         }
-        // Serf and older releases grant no leases, so only an unknown key reveals a competing rotation.
+        // Serf grants no leases, so only an unknown key reveals a competing rotation.
         let is_foreign =
             |key: &&str| *key != new.as_str() && !self.surveyed_keys.keys.contains_key(&KeyText::new(key));
         if kind == RequestKind::Task(Task::Verify) && list.keys.iter().any(is_foreign) {
@@ -583,15 +574,9 @@ impl Leader {
     }
 
     /// Returns the reason why a member with this key list prevents a withdrawal, if any.
-    fn find_withdrawal_conflict(
-        &self,
-        list: &KeyResponse<'_>,
-        is_older_holder: bool,
-    ) -> Option<&'static str> {
-        if list.keys.contains(&self.key.as_ref()?.to_text().as_str()) {
-            return Some("has completed that rotation, so the key cannot be withdrawn");
-        }
-        is_older_holder.then_some("holds a key back, and runs an older version that cannot withdraw it")
+    fn find_withdrawal_conflict(&self, list: &KeyResponse<'_>) -> Option<&'static str> {
+        let is_listed = list.keys.contains(&self.key.as_ref()?.to_text().as_str());
+        is_listed.then_some("has completed that rotation, so the key cannot be withdrawn")
     }
 
     fn handle_reply(
@@ -623,9 +608,6 @@ impl Leader {
             return;
         };
         peer.last_failure = is_unsaved.then_some(Doubt::Unsaved);
-        if matches!(request.expects, ExpectedResponse::KeyResponse) {
-            peer.supports_leases = status.is_some();
-        }
 
         let run = status.map(|status| status.run_id);
         let has_restarted = peer.run_id.zip(run).is_some_and(|(before, now)| before != now);

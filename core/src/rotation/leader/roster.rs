@@ -49,8 +49,6 @@ pub(super) struct Peer {
     pub incarnation: Option<u32>,
     /// The random id that the member reports for its current process. A change means that it has restarted.
     pub run_id: Option<u64>,
-    /// False if the member runs Serf or an older release.
-    pub supports_leases: bool,
     pub may_have_lease: bool,
     pub has_installed_key: bool,
     /// True if the member could not authenticate an order, so the new key must be sent to it again.
@@ -166,8 +164,7 @@ impl Leader {
         // files, so a restart loses nothing. A reset would delay the removal of their old keys, and could
         // make them use this key again after a later rotation has taken over.
         let is_committed = self.kind.is_exclusive() && self.primary_key_state == Primary::New;
-        if self.kind == Kind::Stepwise
-            || is_committed
+        if is_committed
             || self
                 .peers
                 .get(name)
@@ -183,31 +180,9 @@ impl Leader {
         }
     }
 
-    /// Returns true if the leader must keep renewing a member's lease. In an exclusive rotation, older
-    /// releases do not support renewals.
+    /// Returns true if the leader must keep renewing a member's lease.
     pub(super) fn needs_renewals(&self, peer: &Peer, is_own: bool) -> bool {
-        let can_renew = match self.kind {
-            Kind::Ordinary | Kind::Withdrawal => true,
-            Kind::Exclusive => peer.supports_leases,
-            Kind::Stepwise => false,
-        };
-        can_renew && !is_own && peer.confirmed_task_count > 0 && !self.has_confirmed_all(peer)
-    }
-
-    /// Sets the hosts for the next step of a stepwise rotation.
-    pub(super) fn select_step_hosts(&mut self, cx: &mut Context<'_>, members: BTreeSet<String>) {
-        for peer in self.peers.values_mut() {
-            peer.confirmed_task_count = 1;
-            peer.last_failure = None;
-        }
-        for name in &members {
-            self.peers
-                .entry(name.as_str().into())
-                .or_default()
-                .confirmed_task_count = 0;
-        }
-        self.scope = Scope::Chosen(members);
-        self.update_peers(cx);
+        !is_own && peer.confirmed_task_count > 0 && !self.has_confirmed_all(peer)
     }
 
     pub(super) fn has_confirmed(&self, peer: &Peer, task: Task) -> bool {
@@ -280,17 +255,15 @@ impl Leader {
             }
         };
 
-        if self.kind != Kind::Stepwise {
-            let gone: Vec<Arc<str>> = self
-                .peers
-                .keys()
-                .filter(|name| !names.contains(*name))
-                .cloned()
-                .collect();
-            for name in gone {
-                self.abandon_request(cx, &name);
-                self.peers.remove(&name);
-            }
+        let gone: Vec<Arc<str>> = self
+            .peers
+            .keys()
+            .filter(|name| !names.contains(*name))
+            .cloned()
+            .collect();
+        for name in gone {
+            self.abandon_request(cx, &name);
+            self.peers.remove(&name);
         }
 
         for name in names {

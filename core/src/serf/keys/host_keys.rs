@@ -31,7 +31,6 @@ use crate::swim::delegate::StreamId;
 use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::ext::{FLAG_HOST_KEYS, Request};
-use crate::wire::retry::FLAG_STATUS;
 use crate::wire::{FLAG_ACK, FLAG_NO_BROADCAST, Filter, Query, QueryResponse, SerfMessage};
 use answer::HostKeyAnswer;
 use schedule::Schedule;
@@ -280,20 +279,6 @@ impl Exchange {
         }
     }
 
-    /// Fetches a member's key again if it runs an older version and requests a report. Those versions do not
-    /// announce a new key, but request reports from all members after each start.
-    pub(in crate::serf) fn handle_report_request(
-        &mut self,
-        cx: &mut Context,
-        members: &MemberList,
-        query: &Query<'_>,
-    ) {
-        let is_older = !query.filters.is_empty() && query.flags & FLAG_STATUS == 0;
-        if is_older && let Some(name) = requesting_member(cx, members, query) {
-            self.schedule.add(cx, members, name);
-        }
-    }
-
     /// Answers a request for this host's key. An unknown requester is ignored; it retries, and will be a
     /// member by then.
     pub(in crate::serf) fn answer_key_request(
@@ -457,9 +442,8 @@ fn requesting_member<'a>(cx: &Context, members: &'a MemberList, query: &Query<'_
     (!cx.is_me(query.source_node)).then_some(&entry.facts.name)
 }
 
-/// Sends a request to one member, and returns its ID. It is encoded as a query, which Serf and older versions
-/// of Fyrd understand. It bypasses the query machinery: [`Schedule`] retries it, under one rate limit for all
-/// members.
+/// Sends a request to one member, and returns its ID. It is encoded as a query, which Serf understands too.
+/// It bypasses the query machinery: [`Schedule`] retries it, under one rate limit for all members.
 fn send_request(cx: &mut Context, to: &Facts, ltime: u64, request: Request<'_>) -> u32 {
     let id = cx.rng.random_range(0..1 << 31);
     let mut filter = Vec::new();

@@ -69,10 +69,6 @@ impl Serf {
                 exchange.answer_key_request(cx, members, query);
                 return;
             }
-            (Some(Request::Report), Some(exchange)) => {
-                exchange.handle_report_request(cx, members, query);
-                Outgoing::Effect
-            }
             (Some(Request::Report | Request::HostKeys(_)) | None, _) => Outgoing::Effect,
         };
         if self

@@ -36,7 +36,8 @@ async fn a_rotation_after_a_theft_replaces_the_key_and_revokes_stolen_and_new_ho
     a.join(&b).await;
 
     let options = ExclusiveOptions {
-        chosen: Some((["b".to_owned()].into(), theft_exclusion("thief"))),
+        recipients: ["b".to_owned()].into(),
+        exclusion: theft_exclusion("thief"),
         cipher: None,
     };
     let started = Rotation::start_exclusive(&a.hosts.driver, &a.hosts, options, TIMEOUT).await;
@@ -88,10 +89,7 @@ async fn a_host_that_cannot_save_its_keyring_refuses_to_lead_a_rotation_after_a_
 async fn a_repeated_switch_command_does_not_change_the_key_for_recovery_tokens() {
     let a = Host::start("a").await;
     a.add("offline", key(1), BEFORE_THEFT).await;
-    let plan = Plan::Ordinary {
-        skip: BTreeSet::new(),
-    };
-    let mut rotation = Rotation::start(&a.hosts.driver, Some(&a.hosts), plan, TIMEOUT)
+    let mut rotation = Rotation::start(&a.hosts.driver, Some(&a.hosts), Plan::ordinary(), TIMEOUT)
         .await
         .unwrap();
 

@@ -241,7 +241,7 @@ async fn a_rotation_leader_cannot_inject_a_key_confirmation() {
     assert_eq!(a.listing_of("c").await.key, Some(key(1)));
 }
 
-/// Released versions seal in this form (docs/internals/protocol.md#statements-about-host-keys).
+/// Members of all versions seal in this form (docs/internals/protocol.md#statements-about-host-keys).
 #[tokio::test]
 async fn the_hpke_context_contains_the_label_and_both_host_names() {
     let (a, b) = start_pair().await;

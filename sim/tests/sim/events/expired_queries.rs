@@ -32,8 +32,7 @@ fn a_newcomer_gets_no_key_that_its_lone_seed_has_retired() {
             let mut world = lossy_world(seed, "wan");
             let first = world.add("first");
             replace_key(&mut world, first, 1, 2);
-            let skip = Default::default();
-            world.rotate(first, Plan::Ordinary { skip }, key(3), |_| {});
+            world.rotate(first, Plan::ordinary(), key(3), |_| {});
             let has_current_key_only = |world: &World, host| {
                 let keyring = world.host(host).keyring().unwrap();
                 keyring.len() == 1 && *keyring.primary() == key(3)

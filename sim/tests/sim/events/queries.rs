@@ -234,9 +234,7 @@ fn a_key_query_sent_to_a_serf_member_advances_every_members_query_clock() {
     world.run_for(Duration::from_millis(100));
     assert_eq!(query_clocks(&world), [3; 4], "after a retry");
 
-    let plan = Plan::Ordinary {
-        skip: BTreeSet::new(),
-    };
+    let plan = Plan::ordinary();
     let key = Key::from_bytes(Cipher::Aes256Gcm, &[7; 32]).unwrap();
     world.rotate(hosts[0], plan, key, |_| {});
     world.run_for(Duration::from_millis(100));

@@ -194,9 +194,7 @@ fn assert_order_despite(outages: &[Outage], hosts: usize) {
         for round in 1..=10 {
             fleet.send_for(20..40);
             if round % 3 == 0 && fleet.world.all_alive(&fleet.hosts) {
-                let plan = Plan::Ordinary {
-                    skip: BTreeSet::new(),
-                };
+                let plan = Plan::ordinary();
                 fleet.world.rotate(fleet.hosts[0], plan, key(round), |_| {});
                 fleet.send_for(20..30);
             }

@@ -6,7 +6,7 @@ mod theft;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fyrd_core::rotation::{Cause, Change, Doubt, LEASE, Plan, Primary, Progress, Stage};
+use fyrd_core::rotation::{Cause, Change, Doubt, LEASE, Plan, Primary, Progress, REJOIN_WAIT, Stage};
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp, key_verdict};
 use fyrd_core::serf::{Answer, Command, MemberStatus};
 use fyrd_core::swim::profile::Profile;
@@ -32,8 +32,23 @@ fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
 }
 
 fn rotate(world: &mut World, leader: HostId, new: u8) {
-    let skip = BTreeSet::new();
-    world.rotate(leader, Plan::Ordinary { skip }, key(new), |_| {});
+    world.rotate(leader, Plan::ordinary(), key(new), |_| {});
+}
+
+fn plan_skipping(name: &str) -> Plan {
+    Plan::Ordinary {
+        skip: [name.to_owned()].into(),
+        rejoin_wait: REJOIN_WAIT,
+    }
+}
+
+/// Rotates to key 1 as `fyrd keys rotate -timeout` does, where the flag also sets the rejoin wait.
+fn rotate_with_timeout(world: &mut World, leader: HostId, timeout: Duration) {
+    let plan = Plan::Ordinary {
+        skip: BTreeSet::new(),
+        rejoin_wait: timeout,
+    };
+    world.rotate(leader, plan, key(1), |run| run.timeout = timeout);
 }
 
 fn rotate_exclusively(world: &mut World, leader: HostId, chosen: &[HostId], new: u8) {
@@ -186,8 +201,7 @@ fn a_rotation_restores_the_old_primary_key_if_a_member_fails_during_the_switch()
     );
     assert_keyrings(&world, &hosts[..4], &[0, 1]);
 
-    let skip = ["n4".to_owned()].into();
-    world.rotate(hosts[1], Plan::Ordinary { skip }, key(1), |_| {});
+    world.rotate(hosts[1], plan_skipping("n4"), key(1), |_| {});
     assert!(matches!(
         await_outcome(&mut world, hosts[1]),
         Progress::Done { members: 4, .. }
@@ -322,8 +336,7 @@ fn a_second_rotation_gives_way_to_the_first() {
 fn the_lease_of_a_failed_leader_ends_early() {
     let (mut world, hosts) = rotation_stalled_at(Stage::Install, millis(600));
     world.crash(hosts[0]);
-    let skip = ["n0".to_owned()].into();
-    world.rotate(hosts[1], Plan::Ordinary { skip }, key(1), |_| {});
+    world.rotate(hosts[1], plan_skipping("n0"), key(1), |_| {});
     world.run_for(LEASE - Duration::from_secs(1));
     assert_keyrings(&world, &hosts[1..], &[1]);
 }
@@ -534,7 +547,7 @@ fn a_failed_member_that_returns_does_not_count_as_restarting() {
 #[test]
 fn the_wait_for_a_member_that_has_left_is_limited() {
     // The seconds since the leave, whether the leader forces the leave after 5 s, and the duration.
-    for (age, is_forced, seconds) in [(0, false, 30), (60, false, 30), (0, true, 5), (121, false, 0)] {
+    for (age, is_forced, seconds) in [(0, false, 119), (60, false, 59), (0, true, 5), (121, false, 0)] {
         let (mut world, hosts) = cluster(13, 4);
         leave(&mut world, hosts[3]);
         world.run_for(Duration::from_secs(age));
@@ -725,10 +738,7 @@ fn a_rotation_waits_for_a_rebooting_member_as_long_as_its_timeout() {
         let (mut world, hosts) = cluster(1, 3);
         world.ask(hosts[2], Command::Leave);
         world.stop(hosts[2]);
-        let skip = BTreeSet::new();
-        world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |run| {
-            run.timeout = Duration::from_secs(timeout)
-        });
+        rotate_with_timeout(&mut world, hosts[0], Duration::from_secs(timeout));
 
         world.run_for(Duration::from_secs(down_for));
         assert_eq!(

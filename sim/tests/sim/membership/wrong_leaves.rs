@@ -1,7 +1,5 @@
 //! A member is not listed as left because of an outdated leave, or that of its clone. Real leaves still spread.
 
-use std::collections::BTreeSet;
-
 use fyrd_core::rotation::Plan;
 use fyrd_core::serf::{Answer, Command, MemberEventKind, MemberStatus};
 use fyrd_core::swim::profile::Profile;
@@ -77,8 +75,7 @@ fn an_old_leave_does_not_override_a_later_failure() {
                 "down: {is_down}, {delay_secs} s"
             );
 
-            let skip = BTreeSet::new();
-            world.rotate(A, Plan::Ordinary { skip }, key(1), |_| {});
+            world.rotate(A, Plan::ordinary(), key(1), |_| {});
             world.run_for(secs(90));
             world.start(D);
             assert!(world.run_until(secs(30), |world| world.all_alive(&[A, B, C, D])));

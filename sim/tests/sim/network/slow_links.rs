@@ -7,7 +7,6 @@ mod rejoins;
 mod repairs;
 mod rotation;
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
@@ -23,9 +22,7 @@ use rand::{RngExt, SeedableRng};
 use crate::support::{delivered_names, key, millis, secs, user_event};
 
 fn ordinary() -> Plan {
-    Plan::Ordinary {
-        skip: BTreeSet::new(),
-    }
+    Plan::ordinary()
 }
 
 fn public_address() -> SocketAddr {

@@ -66,8 +66,6 @@ pub(super) struct RotationKeys {
     pub new: Key,
     /// The keys to remove at the end.
     pub old: Vec<Key>,
-    /// The other keys that members hold, which the rotation does not remove.
-    pub kept: Vec<Key>,
     /// The key to roll back to if the switch fails. It is set only if there is exactly one key besides the
     /// new one, and all members hold it.
     pub rollback_key: Option<Key>,
@@ -138,11 +136,9 @@ pub(super) fn choose_keys(survey: &Survey, options: &Options) -> Result<Rotation
         [only] if survey.all_members_hold_key(only) => Some(only.clone()),
         _ => None,
     };
-    let kept = others.into_iter().filter(|key| !old.contains(key)).collect();
     Ok(RotationKeys {
         new,
         old,
-        kept,
         rollback_key: fallback,
     })
 }

@@ -5,7 +5,6 @@
 //! confirmed a step to the reason.
 
 mod choice;
-mod fallback;
 pub(super) mod offline;
 mod outcome;
 mod recipients;
@@ -33,6 +32,9 @@ use outcome::{Remedy, RotationError};
 const MISSED_ROTATION_ADVICE: &str = "If this host has missed a rotation, remove no member: pipe the current key to \
     'fyrd keys recover' instead.\n";
 
+const SERF_AGENT_ERROR: &str = "the agent runs Serf, which cannot lead a rotation. Run this command on a host that runs \
+    Fyrd, or rotate step by step with 'fyrd keys install', 'use' and 'remove'";
+
 /// Runs the command.
 pub(super) async fn rotate(
     terminal: &mut Terminal<'_>,
@@ -44,10 +46,7 @@ pub(super) async fn rotate(
     let mut resume_command = None;
     let result = match agent_state::read_held_back_keys(client).await {
         Ok(Some(_)) => rotate_through_agent(terminal, client, options, &mut resume_command).await,
-        Ok(None) if options.offline.is_some() => Err(RotationError::Other(
-            "the agent is too old for -offline; upgrade and restart it".into(),
-        )),
-        Ok(None) => fallback::rotate(terminal, client, options, &mut resume_command).await,
+        Ok(None) => Err(RotationError::Other(SERF_AGENT_ERROR.into())),
         Err(error) => Err(error.into()),
     };
     if let Err(stop) = result {
@@ -168,8 +167,7 @@ async fn fail_if_rotation_unfinished(
         action: RotateAction::Inspect,
         ..RotateRequest::default()
     };
-    // An older agent does not know the request. The command then fails with a more general error.
-    let newest = client.rotate(inspect).await.unwrap_or_default().newest;
+    let newest = client.rotate(inspect).await?.newest;
     let Some(new) = newest.first() else {
         return Ok(());
     };

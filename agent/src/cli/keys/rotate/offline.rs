@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::cli::flags::Flags;
 use crate::cli::keys::agent_state;
-use crate::cli::keys::hosts::{host_key_state, print_tokens};
+use crate::cli::keys::hosts::print_tokens;
 use crate::cli::keys::names::join_names;
 use crate::cli::output::table;
 use crate::cli::{Failure, Terminal};
@@ -60,7 +60,7 @@ pub async fn warn_if_offline_hosts_await_key(terminal: &mut Terminal<'_>, client
 
 /// Warns about the trusted hosts that have left or were reaped, because they cannot fetch the new key.
 fn warn_of_former_members<'h>(terminal: &mut Terminal<'_>, hosts: impl Iterator<Item = &'h HostReport>) {
-    let mut former: Vec<&HostReport> = hosts.filter(|host| host_key_state(host) == "trusted").collect();
+    let mut former: Vec<&HostReport> = hosts.filter(|host| host.state == "trusted").collect();
     former.sort_by_key(|host| Reverse(&host.last_seen));
     let names: Vec<_> = former
         .iter()
@@ -119,7 +119,7 @@ impl OfflineMembers {
         for name in &offline.failed {
             let host = hosts.iter().find(|host| host.name == *name);
             let delivery = match host {
-                Some(host) if host_key_state(host) == "trusted" => {
+                Some(host) if host.state == "trusted" => {
                     offline.token_recipients.push(name.clone());
                     offline.can_any_fetch_token |= !grants.behind.contains(name);
                     let remark = if grants.behind.contains(name) {
@@ -174,7 +174,7 @@ impl OfflineMembers {
         if self.can_any_fetch_token && duration.as_secs() > 0 {
             terminal.line(
                 "==> Offline hosts that return in time fetch the new key automatically. Hosts that return \
-                 later, have missed an earlier key change, or run an older Fyrd, need a token.",
+                 later, or have missed an earlier key change, need a token.",
             );
         }
         print_tokens(terminal, &tokens);

@@ -167,13 +167,7 @@ pub(super) fn print_success(terminal: &mut Terminal<'_>, members: impl Display, 
         terminal.line(Zeroizing::new(["    ", &new.to_text()].concat()).as_str());
     } else {
         let program = terminal.program().to_owned();
-        // The output on a pipe is a released interface.
-        let command = if terminal.is_screen() {
-            "export"
-        } else {
-            "list -print"
-        };
-        terminal.line(format!("    '{program} keys {command}' shows it."));
+        terminal.line(format!("    '{program} keys export' shows it."));
     }
 }
 

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
 
 use crate::cli::flags::Flags;
-use crate::cli::keys::hosts::{default_since, describe_confirmation, host_key_state};
+use crate::cli::keys::hosts::{default_since, describe_confirmation};
 use crate::cli::keys::names::join_names;
 use crate::cli::output::plural::counted;
 use crate::cli::output::table;
@@ -212,7 +212,7 @@ impl RecipientPlan {
 
         let mut tokens_left = MAX_FORMER_MEMBER_TOKENS;
         for host in former {
-            // A host without `last_seen` gets no token. Older versions record neither the last contact nor
+            // A host without `last_seen` gets no token. Its entry dates from a known-hosts file without
             // revocations, so an earlier rotation may have excluded it.
             let is_offline = !host.has_left && !host.last_seen.is_empty();
             if let Some(reason) = exclusion_reason(&host.name, hosts, exclusion) {
@@ -371,12 +371,12 @@ fn exclusion_reason(name: &str, hosts: &HostsByName<'_>, exclusion: &Exclusion) 
     match hosts.get(name) {
         _ if exclusion.without.contains(name) => Some(NAMED_BY_WITHOUT.to_owned()),
         None => Some("its host key is not known".to_owned()),
-        Some(host) if host_key_state(host) == "changed" => Some(format!(
+        Some(host) if host.state == "changed" => Some(format!(
             "{}: if 'fyrd keys hosts' on {name} shows the new fingerprint for 'this host', run \
              'fyrd keys trust FINGERPRINT' here",
             host.remark
         )),
-        Some(host) if host_key_state(host) != "trusted" => Some(host.remark.clone()),
+        Some(host) if host.state != "trusted" => Some(host.remark.clone()),
         Some(host) if host.is_own || exclusion.admits(name, &host.day) => None,
         Some(host) => Some(format!(
             "known only since {}: -trust={name} gives it the key",
@@ -441,7 +441,7 @@ mod tests {
             name: name.to_owned(),
             day: day.to_owned(),
             is_own: name == "me",
-            is_usable: name != "serf",
+            state: if name == "serf" { "no-key" } else { "trusted" }.to_owned(),
             has_left: name == "retired",
             last_seen: if name == "excluded" { "" } else { day }.to_owned(),
             ..HostReport::default()

@@ -12,7 +12,7 @@
 //! command can be repeated after any interruption, on any host that has received the key.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use zeroize::Zeroizing;
 
@@ -20,17 +20,12 @@ use super::recipients::{RecipientPlan, RecipientSelection};
 use crate::cli::flags::Flags;
 use crate::cli::keygen::cipher_from_flags;
 use crate::cli::keys::hosts::print_tokens;
-use crate::cli::keys::names::join_names;
 use crate::cli::keys::progress::{self, send_and_print_progress};
 use crate::cli::keys::{agent_state, unsaved};
 use crate::cli::output::plural::counted;
 use crate::cli::{Failure, Terminal, rpc};
-use crate::go::printable::word;
-use crate::rpc::client::{Client, ClientError, KeyOperation};
+use crate::rpc::client::{Client, ClientError};
 use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse, RotationStage, StopCause};
-
-/// The pause before a step is repeated for hosts that have not confirmed it.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 const ERROR_PREFIX: &str = "Error rotating keys";
 
@@ -67,11 +62,6 @@ pub async fn rotate(
     options: &Options,
 ) -> Result<(), Failure> {
     agent_state::require_encryption(client).await?;
-    let can_lead = agent_state::read_held_back_keys(client)
-        .await
-        .map_err(rpc::failed(ERROR_PREFIX))?
-        .is_some();
-
     super::offline::warn_if_offline_hosts_await_key(terminal, client).await;
     let plan = RecipientPlan::build_and_confirm(terminal, client, &options.selection).await?;
 
@@ -81,11 +71,7 @@ pub async fn rotate(
         client,
         timeout: options.timeout,
     };
-    let done = if can_lead {
-        steps.rotate_through_agent(&plan, options).await?
-    } else {
-        steps.rotate_step_by_step(&plan, options).await?
-    };
+    let done = steps.rotate_through_agent(&plan, options).await?;
 
     for name in &options.selection.without {
         let pruned = steps.client.force_leave(name.clone(), true).await;
@@ -109,14 +95,6 @@ pub async fn rotate(
         terminal.line(Zeroizing::new(["    ", &done.key].concat()).as_str());
     }
 
-    if !done.older.is_empty() {
-        let older: Vec<String> = done.older.iter().map(|name| word(name).into_owned()).collect();
-        terminal.help(&format!(
-            "Warning: an older version of Fyrd runs on {}. A stolen host could have injected its own key \
-             there during the rotation. Upgrade, then rotate again.\n",
-            join_names(&older, " and ")
-        ));
-    }
     if !joined_meanwhile.is_empty() {
         terminal.line(format!(
             "    Joined during the rotation, without the new key: {}",
@@ -233,55 +211,6 @@ impl RotationRunner<'_, '_> {
         )))
     }
 
-    /// Requests each step separately, for an older agent that cannot run the whole rotation. Returns the
-    /// final response that a newer agent would give.
-    async fn rotate_step_by_step(
-        &mut self,
-        plan: &RecipientPlan,
-        options: &Options,
-    ) -> Result<RotateResponse, Failure> {
-        if !options.cipher.is_empty() {
-            let problem = "this agent runs an older version, which cannot change the cipher with -without";
-            return Err(Failure::error(format!(
-                "{ERROR_PREFIX}: {problem}. Nothing was changed."
-            )));
-        }
-
-        let own = BTreeSet::from([plan.local_name.clone()]);
-        for (step, hosts) in [
-            ("begin", &own),
-            ("install", &plan.live_recipients),
-            ("use", &plan.live_recipients),
-            ("use", &own),
-        ] {
-            self.run_step(step, hosts.clone()).await?;
-        }
-
-        self.print_recovery_tokens(&plan.token_recipients).await?;
-        for hosts in [&plan.live_recipients, &own] {
-            self.run_step("remove", hosts.clone()).await?;
-        }
-
-        let mut done = RotateResponse {
-            older: own.into_iter().collect(),
-            ..RotateResponse::default()
-        };
-        if options.print_key {
-            let (list, _) = self
-                .client
-                .keys(KeyOperation::List)
-                .await
-                .map_err(rpc::failed(ERROR_PREFIX))?;
-            let primary = list
-                .primary_keys
-                .into_iter()
-                .flatten()
-                .max_by_key(|(_, users)| *users);
-            done.key = primary.map(|(key, _)| key).unwrap_or_default();
-        }
-        Ok(done)
-    }
-
     /// Prints the hosts that have not confirmed a step, and returns the command's error.
     fn unconfirmed_error(
         &mut self,
@@ -298,34 +227,16 @@ impl RotationRunner<'_, '_> {
         ))
     }
 
-    /// Repeats a step until all hosts have confirmed it, or the timeout has passed.
-    async fn run_step(&mut self, step: &str, mut pending: BTreeSet<String>) -> Result<(), Failure> {
-        let deadline = Instant::now() + self.timeout;
-        while !pending.is_empty() {
-            let hosts = pending.iter().cloned().collect();
-            let doubts = self.client.rotate_without(step, hosts).await;
-            let doubts = doubts.map_err(rpc::failed(ERROR_PREFIX))?.doubts;
-            pending.retain(|name| doubts.contains_key(name));
-            if !pending.is_empty() && Instant::now() >= deadline {
-                // Only older agents need these steps, and they do not report which hosts are silent.
-                return Err(self.unconfirmed_error(step, &doubts, &BTreeSet::new()));
-            }
-            if !pending.is_empty() {
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-        }
-        Ok(())
-    }
-
     /// Prints a recovery token for each host that is offline.
     async fn print_recovery_tokens(&mut self, offline_hosts: &BTreeSet<String>) -> Result<(), Failure> {
         if offline_hosts.is_empty() {
             return Ok(());
         }
-        let answer = self
+        let tokens = self
             .client
-            .rotate_without("seal", offline_hosts.iter().cloned().collect());
-        let tokens = answer.await.map_err(rpc::failed(ERROR_PREFIX))?.texts;
+            .recovery_tokens(offline_hosts.iter().cloned().collect())
+            .await;
+        let tokens = tokens.map_err(rpc::failed(ERROR_PREFIX))?;
         print_tokens(self.terminal, &tokens);
         self.terminal.help(
             "Warning: if an excluded host may have reached one of these hosts, restart that one with the new key \
@@ -350,52 +261,6 @@ mod tests {
     use crate::cli::keys::action::Action;
     use crate::cli::keys::testing::MockAgent;
 
-    /// Runs the part of the command that follows the operator's confirmation, as it does for an older agent.
-    fn run_confirmed_plan(terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]) -> Result<(), Failure> {
-        let (Action::RotateWithout(options), flags) = Action::parse(words)? else {
-            panic!("no -without")
-        };
-        let mut plan = RecipientPlan::default();
-        plan.local_name.push('a');
-        plan.live_recipients.extend(["b", "c"].map(str::to_owned));
-        plan.token_recipients.insert("d".to_owned());
-        rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-            let mut steps = RotationRunner {
-                terminal,
-                client: &mut client,
-                timeout: options.timeout,
-            };
-            steps.rotate_step_by_step(&plan, &options).await.map(drop)
-        })
-    }
-
-    #[test]
-    fn cli_driven_rotation_retries_unconfirmed_hosts_until_the_timeout() {
-        let all = [
-            "begin a",
-            "install b c",
-            "install c",
-            "use b c",
-            "use a",
-            "seal d",
-            "remove b c",
-            "remove a",
-        ];
-
-        for (timeout, steps) in [("1m", &all[..]), ("0s", &all[..2])] {
-            let mut agent = MockAgent::new();
-            agent.unconfirmed_by_step =
-                [BTreeMap::new(), [("c".to_owned(), "no answer".to_owned())].into()].into();
-
-            let outcome = agent.run_command(
-                run_confirmed_plan,
-                &format!("rotate -without=thief -timeout={timeout}"),
-            );
-            assert_eq!(agent.changes, steps);
-            assert_eq!(outcome.is_ok, steps == all, "{outcome:?}");
-        }
-    }
-
     /// Runs the rotation after the operator's confirmation, and prints the key that the agent reports.
     ///
     /// The hosts "b" and "c" get the key from "a". The offline host "d" gets a token, unless `-trust` is given.
@@ -411,21 +276,13 @@ mod tests {
         }
 
         rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-            let can_lead = agent_state::read_held_back_keys(&mut client)
-                .await
-                .unwrap()
-                .is_some();
             let mut steps = RotationRunner {
                 terminal,
                 client: &mut client,
                 timeout: options.timeout,
             };
 
-            let done = if can_lead {
-                steps.rotate_through_agent(&plan, &options).await?
-            } else {
-                steps.rotate_step_by_step(&plan, &options).await?
-            };
+            let done = steps.rotate_through_agent(&plan, &options).await?;
             terminal.line(&*done.key);
             Ok(())
         })
@@ -529,20 +386,5 @@ mod tests {
                 .transcript
                 .assert_is(&format!("request: Exclude * admit=c\n{ending}"));
         }
-    }
-
-    #[test]
-    fn rotation_on_an_older_agent_supports_the_print_flag_but_not_the_cipher_flag() {
-        let mut agent = MockAgent::new();
-        agent.keys.primary_keys = Some(vec![("stale".to_owned().into(), 1), ("new".to_owned().into(), 3)]);
-        let outcome = agent.run_command(run_plan, "rotate -without=thief -cipher=aes256gcm");
-        outcome
-            .transcript
-            .assert_is("error: Error rotating keys: this agent runs an older version, *");
-        for (flag, key) in [("", ""), ("-print", "new")] {
-            let outcome = agent.run_command(run_plan, &format!("rotate -without=thief -trust=c {flag}"));
-            assert_eq!(outcome.stdout.trim(), key);
-        }
-        assert!(!agent.changes.iter().any(|step| step.starts_with("seal")));
     }
 }

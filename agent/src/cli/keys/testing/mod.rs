@@ -3,7 +3,7 @@
 
 mod transcript;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ffi::OsString;
 
 use tokio::io::AsyncWriteExt;
@@ -30,8 +30,6 @@ pub struct MockAgent {
     pub rotation_state: RotateResponse,
     /// The responses to all other `rotate` requests, in order.
     pub rotation_responses: VecDeque<RotateResponse>,
-    /// For each `rotate-without` request in order, the hosts that do not confirm it, with the reasons.
-    pub unconfirmed_by_step: VecDeque<BTreeMap<String, String>>,
     /// A log of the key changes and rotation steps that the command has requested.
     pub changes: Vec<String>,
     /// The last request that has started an ordinary rotation.
@@ -217,9 +215,7 @@ impl MockAgent {
             Request::RotateWithout(request) => {
                 self.changes
                     .push(format!("{} {}", request.step, request.members.join(" ")));
-                let doubts = self.unconfirmed_by_step.pop_front().unwrap_or_default();
                 encode(&RotateWithoutResponse {
-                    doubts,
                     texts: self.hosts.tokens.clone(),
                 })
             }

@@ -155,10 +155,11 @@ fn host_listing_on_a_terminal_explains_why_a_rotation_would_miss_hosts() {
 }
 
 #[test]
-fn json_host_listing_derives_the_fields_that_an_older_agent_omits() {
+fn json_host_listing_has_the_status_and_key_of_each_host() {
     let mut agent = MockAgent::new();
-    agent.hosts.hosts = ["a", "b", "c"].map(|name| host_report(name, "", LONG_AGO)).into();
-    agent.hosts.hosts[0].is_usable = true;
+    agent.hosts.hosts = [("a", "trusted"), ("b", "no-key"), ("c", "changed")]
+        .map(|(name, state)| host_report(name, state, LONG_AGO))
+        .into();
     agent.hosts.hosts[1].fingerprint.clear();
     agent.hosts.hosts.push(HostReport {
         has_left: true,
@@ -181,7 +182,6 @@ fn json_host_listing_derives_the_fields_that_an_older_agent_omits() {
     assert_eq!(json["without_key"], json!(["b"]));
 }
 
-/// The command fails on an older agent, which ignores the request.
 #[test]
 fn token_subcommand_prints_only_the_requested_recovery_tokens() {
     let mut agent = MockAgent::new();
@@ -195,10 +195,5 @@ fn token_subcommand_prints_only_the_requested_recovery_tokens() {
          ==> On each host, pass its recovery token *
          c:
          token-for-c"#,
-    );
-    agent.hosts.hosts[0].state.clear();
-    agent.run("token c").transcript.assert_is(
-        "request: hosts *
-         error: Error creating a recovery token: the agent is too old. *",
     );
 }

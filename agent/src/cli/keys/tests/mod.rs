@@ -174,22 +174,17 @@ fn rotation_promises_automatic_rejoin_only_if_an_offline_host_can_fetch_the_key(
     }
 }
 
-/// The command fails on an older agent, which ignores the request.
 #[test]
 fn keys_renew_prints_the_fingerprint_of_the_new_host_key() {
-    for (state, is_renewed) in [("trusted", true), ("", false)] {
-        let mut agent = MockAgent::new();
-        agent.hosts.hosts = vec![
-            host_report("b", state, LONG_AGO),
-            host_report("a", state, LONG_AGO),
-        ];
-        let outcome = agent.run("renew");
-        assert_eq!(outcome.is_ok, is_renewed, "{outcome:?}");
-        assert_eq!(
-            outcome.stdout.contains("The new host key is key-of-a"),
-            is_renewed
-        );
-    }
+    let mut agent = MockAgent::new();
+    agent.hosts.hosts = ["b", "a"]
+        .map(|name| host_report(name, "trusted", LONG_AGO))
+        .into();
+    let outcome = agent.run("renew");
+    assert!(
+        outcome.is_ok && outcome.stdout.contains("The new host key is key-of-a"),
+        "{outcome:?}"
+    );
 }
 
 /// "Ready" refers to `keys rotate -without`, the rotation after a theft.
@@ -219,11 +214,7 @@ fn host_listing_reports_ready_only_if_all_live_hosts_could_get_a_new_key() {
 }
 
 #[test]
-fn unsupported_offline_flag_or_truncated_key_list_prevents_the_rotation() {
-    let mut older = MockAgent::new();
-    assert!(!older.run(&format!("rotate -offline=1h {K2}")).is_ok);
-    assert!(older.changes.is_empty());
-
+fn truncated_key_list_prevents_the_rotation() {
     let mut agent = rotation_leader(&[K1]);
     let messages = &mut agent.rotation_responses[0].survey.messages;
     messages.insert("b".to_owned(), "truncated key list response".to_owned());

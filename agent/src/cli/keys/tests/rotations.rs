@@ -53,7 +53,7 @@ fn rotation_prints_each_stage_and_each_warning_once() {
          stderr: f has left and will not receive the new key. *
          ==> Successfully rotated! All 2 members encrypt with K2 *
          New members need this key.
-         'fyrd keys list -print' shows it.
+         'fyrd keys export' shows it.
          stderr: Warning: b will lose this change at the next restart: *",
     );
 }
@@ -124,7 +124,7 @@ fn offline_flag_prints_recovery_tokens_before_the_old_key_is_removed() {
          request: Finish
          ==> Successfully rotated! *
          New members need this key.
-         'fyrd keys list -print' shows it."#,
+         'fyrd keys export' shows it."#,
         );
 }
 
@@ -329,22 +329,15 @@ fn rotation_requests_the_long_rejoin_wait_only_without_timeout_and_offline() {
     }
 }
 
-/// An older agent confirms no wait, and uses the timeout.
 #[test]
 fn rotation_states_once_how_long_the_agent_waits_for_members_that_have_left() {
     let waiting_for = |name: &str| RotateResponse {
         doubts: [(name.to_owned(), "left".to_owned())].into(),
         ..response_with_event(RotateEvent::Waiting)
     };
-    for (flags, confirmed, stated) in [
-        ("", 120, 120),
-        ("", 0, 30),
-        ("-timeout=5s", 0, 5),
-        ("-timeout=1h", 0, 120),
-        ("-timeout=1h", 3600, 3600),
-    ] {
+    for (flags, stated) in [("", 120), ("-timeout=5s", 5), ("-timeout=1h", 3600)] {
         let mut agent = rotation_leader(&[K1]);
-        agent.rotation_responses[0].rejoin_wait = confirmed * NANOS_PER_SECOND;
+        agent.rotation_responses[0].rejoin_wait = stated * NANOS_PER_SECOND;
         agent.rotation_responses.insert(1, waiting_for("c"));
         agent.rotation_responses.insert(3, waiting_for("d"));
 
@@ -448,23 +441,13 @@ fn stopped_rotation_or_rollback_advises_a_ping_first_only_for_a_silent_member() 
 }
 
 #[test]
-fn cli_drives_the_rotation_if_the_agent_lacks_rotation_support() {
-    let mut agent = MockAgent::new();
-    agent.keys = listing(&[K2]);
-    agent.run(&format!("rotate {K2}")).transcript.assert_is(
-        "request: list
-         ==> Rotating from no other key to K2 *
-         ==> Installing key K2 * on all members...
-         request: install <K2>
-         request: list
-         ==> Changing primary key on all members...
-         request: use <K2>
-         request: list
-         request: list
-         ==> Successfully rotated! All 2 members encrypt with K2 *
-         New members need this key.
-         'fyrd keys list -print' shows it.",
-    );
+fn rotation_on_a_serf_agent_is_refused_with_the_manual_steps() {
+    MockAgent::new()
+        .run(&format!("rotate {K2}"))
+        .transcript
+        .assert_is(
+            "error: Error rotating keys: the agent runs Serf, * 'fyrd keys install', 'use' and 'remove'",
+        );
 }
 
 /// It prints its plan first. It also refuses to run on a host that would not get the key.

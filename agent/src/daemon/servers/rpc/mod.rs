@@ -273,7 +273,7 @@ impl Backend for Agent {
         step: &str,
         members: Vec<String>,
     ) -> Result<RotateWithoutResponse, Problem> {
-        rotation::run_client_driven_step(self, slot, step, members).await
+        rotation::create_recovery_tokens(self, slot, step, members).await
     }
 
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem> {

@@ -21,7 +21,7 @@ use crate::rpc::types::{
     RotationStage, StopCause,
 };
 use fyrd_core::node::Node;
-use fyrd_core::rotation::{Cause, Command, Doubt, Doubts, Plan, Primary, Progress, Stage, Step, Stop};
+use fyrd_core::rotation::{Cause, Command, Doubt, Doubts, Plan, Primary, Progress, Stage, Stop};
 use fyrd_runtime::host_keys::lead::{ExclusiveOptions, Rotation};
 use fyrd_runtime::host_keys::{Exclusion, recovery_token};
 use fyrd_runtime::members::report::field_of;
@@ -55,7 +55,7 @@ pub(super) async fn rotate(
                 0 => request.timeout,
                 nanos => nanos,
             };
-            let plan = Plan::OrdinaryWithRejoinWait {
+            let plan = Plan::Ordinary {
                 skip: members,
                 rejoin_wait: Duration::from_nanos(rejoin_wait),
             };
@@ -71,7 +71,8 @@ pub(super) async fn rotate(
                 trusted: request.admit.into_iter().collect(),
             };
             let options = ExclusiveOptions {
-                chosen: Some((members, exclusion)),
+                recipients: members,
+                exclusion,
                 cipher: parse_cipher(&request.cipher)?,
             };
             *slot = None;
@@ -136,57 +137,25 @@ pub(super) async fn rotate(
     Ok(response)
 }
 
-/// Takes one step of a rotation that the client drives itself, as the CLI of older releases does.
-pub(super) async fn run_client_driven_step(
+/// Handles `rotate-without`: encrypts the new key of this connection's rotation for each of these offline hosts.
+pub(super) async fn create_recovery_tokens(
     agent: &Agent,
-    slot: &mut Option<Rotation>,
+    slot: &Option<Rotation>,
     step: &str,
-    mut members: Vec<String>,
+    members: Vec<String>,
 ) -> Result<RotateWithoutResponse, Problem> {
-    let driver = &agent.0.driver;
+    if step != "seal" {
+        return Err(format!(
+            "unknown rotation step '{step}': must be seal. To exclude a host, send 'rotate' with the action 'exclude'"
+        )
+        .into());
+    }
+
     let hosts = host_keys::require(agent, Purpose::Exclusion)?;
-    let mut answer = RotateWithoutResponse::default();
-
-    let step = match step {
-        "begin" => {
-            *slot = None;
-            *slot = Some(
-                Rotation::start_exclusive(driver, hosts, ExclusiveOptions::default(), Duration::ZERO).await?,
-            );
-            members = vec![agent.0.name.to_string()];
-            Step::Install
-        }
-        "seal" => {
-            let leading = slot.as_ref().ok_or(NOT_STARTED_ERROR)?.new_key()?;
-            answer.texts =
-                recovery_token::seal(hosts, leading, &driver.address().announced.to_string(), members)
-                    .await?;
-            return Ok(answer);
-        }
-        step => Step::parse(step).ok_or_else(|| format!("unknown rotation step '{step}'"))?,
-    };
-
-    let rotation = slot.as_mut().ok_or(NOT_STARTED_ERROR)?;
-    if !rotation.is_stepwise() {
-        return Err("the rotation on this connection advances automatically".into());
-    }
-
-    info!(target: "agent", "Rotating the key (hosts: {}): {}", members.len(), step.as_str());
-    let members = members.into_iter().collect();
-    rotation.command(Command::Step { step, members }).await?;
-
-    loop {
-        match rotation.progress(PROGRESS_TIMEOUT).await? {
-            Some(Progress::Stepped(doubts)) => answer.doubts = reasons_by_member(doubts),
-            Some(Progress::Stopped(Stop {
-                cause: Cause::Rival(leader),
-                ..
-            })) => return Err(format!("another rotation, led by {leader}, is in progress").into()),
-            Some(Progress::Done { .. } | Progress::Stopped(_)) => return Err("the rotation has ended".into()),
-            _ => continue,
-        }
-        return Ok(answer);
-    }
+    let new_key = slot.as_ref().ok_or(NOT_STARTED_ERROR)?.new_key()?;
+    let address = agent.0.driver.address().announced.to_string();
+    let texts = recovery_token::seal(hosts, new_key, &address, members).await?;
+    Ok(RotateWithoutResponse { texts })
 }
 
 async fn inspect_member_keys(agent: &Agent) -> RotateResponse {
@@ -228,9 +197,8 @@ fn progress_response(progress: Progress) -> RotateResponse {
             RotateEvent::Surveyed
         }
         Progress::Switched => RotateEvent::Switched,
-        Progress::Done { members, older } => {
+        Progress::Done { members } => {
             response.members = members as u64;
-            response.older = older.into_iter().collect();
             RotateEvent::Done
         }
         Progress::Stopped(stop) => {

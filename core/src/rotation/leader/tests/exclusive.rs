@@ -1,6 +1,6 @@
-//! Tests of exclusive and stepwise rotations, and of withdrawing their held-back key.
+//! Tests of exclusive rotations, and of withdrawing their held-back key.
 //!
-//! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key*, *stepwise rotation* and *withdrawal*.
+//! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key* and *withdrawal*.
 
 use super::*;
 
@@ -60,30 +60,12 @@ fn a_rotation_for_selected_hosts_retries_a_refused_step_after_a_delay() {
     assert_eq!(requests, saves, "it does not start again");
 }
 
-fn mark_b_as_older_release(cluster: &mut Cluster) {
-    let leader = cluster.a.manager.leader.as_mut().unwrap();
-    leader.peers.get_mut("b").unwrap().supports_leases = false;
-}
-
 #[test]
-fn after_an_incarnation_change_only_an_older_release_is_resent_the_key() {
-    for (is_older, again) in [(false, &["order"; 2][..]), (true, &["challenge", "key", "order"])] {
-        let mut cluster = switched_cluster();
-        if is_older {
-            mark_b_as_older_release(&mut cluster);
-        }
-        cluster.a.receive_alive("b", 1, 2);
-        cluster.run(500);
-        assert_eq!(cluster.b.requests, again);
-    }
-}
-
-#[test]
-fn a_rotation_for_selected_hosts_renews_no_lease_on_an_older_release() {
+fn a_host_that_has_the_key_is_not_sent_it_again_after_an_incarnation_change() {
     let mut cluster = switched_cluster();
-    mark_b_as_older_release(&mut cluster);
-    cluster.run(20_000);
-    assert_eq!(cluster.b.requests, [""; 0]);
+    cluster.a.receive_alive("b", 1, 2);
+    cluster.run(500);
+    assert_eq!(cluster.b.requests, ["order"; 2]);
 }
 
 #[test]
@@ -119,76 +101,6 @@ fn a_lost_key_is_resent_unless_the_rotation_is_cancelled() {
     }
 }
 
-fn stepwise_cluster() -> Cluster {
-    let mut cluster = Cluster::new();
-    cluster.start(Plan::Stepwise { key: key(NEW) }, 10);
-    cluster
-}
-
-/// Runs a step on `hosts`, and returns the progress reports of the next `millis` milliseconds.
-fn run_step(cluster: &mut Cluster, step: Step, hosts: &[&str], millis: u64) -> Vec<Progress> {
-    let members = hosts.iter().map(ToString::to_string).collect();
-    cluster.command(Command::Step { step, members }, millis);
-    cluster
-        .a
-        .progress
-        .drain(..)
-        .map(|(_, progress)| progress)
-        .collect()
-}
-
-#[test]
-fn a_step_on_wan_waits_twelve_seconds_for_its_hosts() {
-    let mut cluster = Cluster::new();
-    cluster.a = Host::with_profile("a", 0, "wan");
-    cluster.a.receive_alive("b", 1, 1);
-    cluster.b.is_unreachable = true;
-    cluster.start(Plan::Stepwise { key: key(NEW) }, 0);
-
-    assert_eq!(run_step(&mut cluster, Step::Install, &["b"], 11_500), []);
-    cluster.run(1000);
-    assert!(matches!(cluster.last_progress(), Progress::Stepped(_)));
-}
-
-#[test]
-fn a_stepwise_rotation_is_done_when_the_leader_has_removed_its_old_keys() {
-    let (mut cluster, all) = (stepwise_cluster(), &["a", "b", "c"][..]);
-    for (next, hosts) in [(Step::Install, all), (Step::Use, all), (Step::Remove, &["b"])] {
-        let reports = run_step(&mut cluster, next, hosts, 300);
-        assert_eq!(reports, [Progress::Stepped(Doubts::new())], "{next:?}");
-    }
-    // The leader removes its keys last, so it is reported as unconfirmed too while "c" is unreachable.
-    cluster.c.is_unreachable = true;
-    let silent = doubts(&[("a", Doubt::Silent), ("c", Doubt::Silent)]);
-    let reports = run_step(&mut cluster, Step::Remove, &["a", "c"], 5000);
-    assert_eq!(reports, [Progress::Stepped(silent)]);
-    cluster.c.is_unreachable = false;
-    let members = ["a", "c"].map(str::to_owned).into();
-    let step = Step::Remove;
-    cluster.command(Command::Step { step, members }, 300);
-    cluster.assert_done();
-}
-
-#[test]
-fn a_rotation_step_does_not_wait_for_an_unselected_failed_host() {
-    let mut cluster = stepwise_cluster();
-    run_step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
-    cluster.a.receive_dead("b", "c");
-    cluster.run(300);
-    let reports = run_step(&mut cluster, Step::Use, &["c"], 300);
-    assert_eq!(reports, [Progress::Stepped(Doubts::new())]);
-}
-
-#[test]
-fn a_repeated_install_step_resends_the_key() {
-    let mut cluster = stepwise_cluster();
-    for _ in 0..2 {
-        cluster.b.set_ring(ring(&[OLD]));
-        run_step(&mut cluster, Step::Install, &["a", "b"], 300);
-    }
-    assert_eq!(cluster.b.requests, ["challenge", "key", "challenge", "key"]);
-}
-
 /// Gives "a" the new key as a held-back key, and starts its withdrawal.
 fn withdraw(cluster: &mut Cluster) {
     cluster.a.set_ring(ring_with_held_back(NEW));
@@ -206,21 +118,11 @@ fn undoing_a_rotation_skips_members_without_its_key() {
     cluster.b.edit_response = |response| response.message = "";
     cluster.c.set_ring(ring_with_held_back(OTHER));
     withdraw(&mut cluster);
-    let (members, older) = (3, ["b".to_owned()].into());
-    assert_eq!(*cluster.last_progress(), Progress::Done { members, older });
+    assert_eq!(*cluster.last_progress(), Progress::Done { members: 3 });
     assert_eq!(
         (cluster.a.keys(), cluster.c.keys()),
         (vec![OLD], vec![OLD, OTHER])
     );
-}
-
-#[test]
-fn undoing_a_rotation_fails_if_an_older_release_may_have_the_key() {
-    let mut cluster = Cluster::new();
-    cluster.b.edit_response = |response| (response.message, response.primary_key) = ("", "");
-    withdraw(&mut cluster);
-    assert_eq!(cluster.expect_stopped().cause, Cause::Refused);
-    assert_eq!(cluster.a.keys(), [OLD, NEW]);
 }
 
 #[test]
@@ -286,48 +188,12 @@ fn a_leader_reports_the_hosts_that_a_competing_rotation_took_over() {
 
 /// The timeout for steps, here 10 s, does not apply to that wait.
 #[test]
-fn a_stepwise_rotation_is_cancelled_after_a_minute_without_a_command() {
-    let mut cluster = stepwise_cluster();
+fn a_paused_rotation_is_cancelled_after_a_minute_without_a_command() {
+    let mut cluster = switched_cluster();
     cluster.run(59_000);
-    assert_eq!(cluster.a.progress, []);
+    assert_eq!(*cluster.last_progress(), Progress::Switched);
     cluster.run(2000);
     assert_eq!(cluster.expect_stopped().cause, Cause::Cancelled);
-}
-
-/// The final report counts the hosts of all steps.
-#[test]
-fn a_rotation_step_reports_only_the_hosts_selected_for_it() {
-    let mut cluster = stepwise_cluster();
-    run_step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
-    cluster.b.is_unreachable = true;
-    let missing = doubts(&[("b", Doubt::Silent), ("typo", Doubt::Absent(None))]);
-    assert_eq!(
-        run_step(&mut cluster, Step::Use, &["b", "typo"], 3500),
-        [Progress::Stepped(missing)]
-    );
-    assert_eq!(
-        run_step(&mut cluster, Step::Use, &["a"], 300),
-        [Progress::Stepped(Doubts::new())]
-    );
-    let reports = run_step(&mut cluster, Step::Remove, &["a"], 2000);
-    assert!(
-        matches!(reports[..], [_, Progress::Done { members: 4, .. }]),
-        "{reports:?}"
-    );
-}
-
-#[test]
-fn a_rotation_step_that_has_timed_out_is_not_executed_later() {
-    let mut cluster = stepwise_cluster();
-    // The leader installs first, so its slow disk delays the request to "b" until just before the timeout.
-    cluster.a.disk = Disk::Hangs;
-    cluster.b.is_unreachable = true;
-    run_step(&mut cluster, Step::Install, &["a", "b"], 2900);
-    cluster.a.disk = Disk::Works;
-    run_until(&mut cluster, |cluster| !cluster.a.progress.is_empty());
-    cluster.b.is_unreachable = false;
-    cluster.run(3000);
-    assert_eq!(cluster.b.requests, [""; 0]);
 }
 
 /// The host has completed the rotation, or its operator has installed the key manually.

@@ -313,8 +313,7 @@ fn a_serf_member_that_reports_no_primary_key_completes_the_rotation() {
     cluster.start(ordinary_plan(), 10);
     cluster.command(switch_command(&[OLD]), 300);
     cluster.command(Command::Finish, 1000);
-    let (members, older) = (3, ["b".to_owned()].into());
-    assert_eq!(*cluster.last_progress(), Progress::Done { members, older });
+    assert_eq!(*cluster.last_progress(), Progress::Done { members: 3 });
 }
 
 #[test]
@@ -368,11 +367,7 @@ fn only_a_leave_in_the_first_minute_delays_a_rotation_with_a_short_timeout() {
 fn a_lost_lease_renewal_does_not_end_the_wait_for_a_restarting_member() {
     let mut cluster = Cluster::new();
     cluster.a.receive_dead("b", "b");
-    let plan = Plan::OrdinaryWithRejoinWait {
-        skip: [].into(),
-        rejoin_wait: Duration::from_secs(120),
-    };
-    cluster.start(plan, 2);
+    cluster.start(Plan::ordinary(), 2);
     cluster.c.is_unreachable = true;
     cluster.run(13_000);
 
@@ -708,8 +703,11 @@ fn an_unknown_key_installed_after_the_switch_does_not_stop_the_rotation() {
 fn a_member_on_the_skip_list_leaves_the_rotation_when_it_fails() {
     let mut cluster = Cluster::new();
     cluster.b.is_unreachable = true;
-    let skip = ["b".to_owned()].into();
-    cluster.start(Plan::Ordinary { skip }, 10);
+    let plan = Plan::Ordinary {
+        skip: ["b".to_owned()].into(),
+        rejoin_wait: Duration::ZERO,
+    };
+    cluster.start(plan, 10);
     cluster.a.receive_dead("b", "c");
     cluster.run(300);
     assert!(matches!(cluster.last_progress(), Progress::Surveyed(report) if report.nodes == 2));

@@ -1,5 +1,5 @@
-//! The answer to a request for a host key: space-separated fields of the form `NAME=VALUE`. Older versions
-//! reply with their member report instead, which has the same format.
+//! The answer to a request for a host key: space-separated fields of the form `NAME=VALUE`. A member whose
+//! exchange is not running replies with its member report instead, which has the same format.
 
 use fyrd_keys::HostId;
 
@@ -7,7 +7,7 @@ use fyrd_keys::HostId;
 pub(super) struct HostKeyAnswer {
     /// The key of the member that answers.
     pub key: Option<HostId>,
-    /// False for the report of an older version, which cannot receive statements such as revocations.
+    /// False for a member report, whose sender cannot receive statements such as revocations.
     pub accepts_statements: bool,
     /// True if the member has many requests of its own to send.
     pub is_busy: bool,
@@ -41,7 +41,7 @@ impl HostKeyAnswer {
 mod tests {
     use super::*;
 
-    /// The member report of an older version decodes as an answer too.
+    /// A member report decodes as an answer too.
     #[test]
     fn host_key_answers_round_trip() {
         let key: HostId = format!("x25519:{}=", "A".repeat(43)).parse().unwrap();

@@ -231,8 +231,8 @@ impl Schedule {
         open.is_some_and(|(open, _)| open == request)
     }
 
-    /// Counts an ack, which only Serf and older versions send. It refunds the request's credit: the more such
-    /// members a cluster has, the fewer members send requests at this rate.
+    /// Counts an ack, which only members without the exchange send, such as Serf. It refunds the request's credit: the
+    /// more such members a cluster has, the fewer members send requests at this rate.
     pub fn record_ack(&mut self, name: &str) {
         if let Some(task) = self.tasks.get_mut(name)
             && let Some((_, is_acked @ false)) = &mut task.outstanding
@@ -259,8 +259,8 @@ impl Schedule {
         }
     }
 
-    /// Keeps the task of a member that lacks statements. A member too old to receive them gets the longest
-    /// backoff, and is only checked for an upgrade.
+    /// Keeps the task of a member that lacks statements. One that cannot receive them gets the longest
+    /// backoff.
     pub fn await_delivery(&mut self, now: Time, name: &str, takes_statements: bool) {
         let Some(task) = self.tasks.get_mut(name) else {
             return;

@@ -372,7 +372,7 @@ fn a_member_with_a_new_host_key_is_sent_all_revocations_again() {
 
 /// A request from that member triggers a poll at once.
 #[test]
-fn a_member_on_an_older_version_is_polled_every_six_hours() {
+fn a_member_that_takes_no_statements_is_polled_every_six_hours() {
     let report = format!("version=0.1.0 host={}", key('B'));
     let mut node = cluster(&["a"]);
     store(&mut node, 1, &[("a", known(0))]);
@@ -431,14 +431,12 @@ fn host_key_requests_are_answered_only_for_other_members() {
     }
 }
 
-/// The member asks for that, or has just started an older version, which does not announce a new key.
 #[test]
-fn a_host_key_is_fetched_again_when_it_may_have_changed() {
+fn a_host_key_is_fetched_again_only_when_its_host_asks_for_that() {
     for (flags, payload, expected) in [
         (FLAG_HOST_KEYS, &b"hostkey"[..], &[REQUEST_TO_A][..]),
         (FLAG_HOST_KEYS, b"hostkeyx", &["statement of a: x"]),
-        (0, b"report", &["query 0 _serf_ping", REQUEST_TO_A]),
-        (FLAG_STATUS, b"report", &["query 0 _serf_ping"]),
+        (0, b"report", &["query 0 _serf_ping"]),
     ] {
         let mut node = cluster(&["a"]);
         store(&mut node, 0, &[("a", Peer::new(None, 0))]);
@@ -557,7 +555,7 @@ fn unanswered_requests_are_limited_to_two_a_second_after_a_burst() {
     assert_eq!(times.iter().filter(|time| **time >= 10_000).count(), 20);
 }
 
-/// The report of an older version does not.
+/// A member report does not.
 #[test]
 fn acks_and_answers_from_idle_members_refill_the_request_rate_limit() {
     for (flags, payload, is_fast) in [

@@ -1,6 +1,5 @@
 //! Hosts that reboot during `fyrd keys rotate` with default flags, on `wan`. The first host leads.
 
-use fyrd_core::rotation::REJOIN_WAIT;
 use fyrd_sim::check::SurvivesReboot;
 
 use super::*;
@@ -20,11 +19,7 @@ fn wan_cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
 }
 
 fn rotate_with_default_flags(world: &mut World, leader: HostId) {
-    let plan = Plan::OrdinaryWithRejoinWait {
-        skip: BTreeSet::new(),
-        rejoin_wait: REJOIN_WAIT,
-    };
-    world.rotate(leader, plan, key(1), |_| {});
+    world.rotate(leader, Plan::ordinary(), key(1), |_| {});
 }
 
 fn shut_down(world: &mut World, host: HostId) {
@@ -86,10 +81,7 @@ fn hosts_that_reboot_in_the_second_and_fourth_minute_get_the_new_key() {
         let (mut world, hosts) = wan_cluster(1, 4);
         shut_down(&mut world, hosts[2]);
         if has_timeout {
-            let skip = BTreeSet::new();
-            world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |run| {
-                run.timeout = secs(120)
-            });
+            rotate_with_timeout(&mut world, hosts[0], secs(120));
         } else {
             rotate_with_default_flags(&mut world, hosts[0]);
         }
@@ -310,10 +302,7 @@ fn a_long_timeout_also_covers_a_host_that_left_over_two_minutes_ago() {
         let (mut world, hosts) = wan_cluster(2, 4);
         shut_down(&mut world, hosts[3]);
         world.run_for(secs(age));
-        let skip = BTreeSet::new();
-        world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |run| {
-            run.timeout = secs(240)
-        });
+        rotate_with_timeout(&mut world, hosts[0], secs(240));
 
         assert_all_get_the_key(&mut world, &hosts[..3]);
         assert_duration(&world, hosts[0], seconds);
