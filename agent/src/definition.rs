@@ -150,7 +150,7 @@ pub fn quoted(value: &Value) -> String {
 }
 
 /// For error messages: describes the right form of a duration that has no unit, or one that Go does not know.
-pub fn expected_duration(text: &str) -> String {
+pub(crate) fn expected_duration(text: &str) -> String {
     let text = text.trim();
     let days = text
         .strip_suffix('d')

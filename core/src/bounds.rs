@@ -23,11 +23,11 @@ pub const MAX_RELAYS: usize = 512;
 /// The maximum number of witnesses kept for a suspicion: members whose connections the suspect's host has refused, too.
 /// By default, declaring a failure takes one fewer. Members rebroadcast only the accusations of the witnesses that they
 /// keep, and each witness must learn of enough others.
-pub const MAX_WITNESSES: usize = 3;
+pub(crate) const MAX_WITNESSES: usize = 3;
 
 /// The maximum number of address conflicts that are checked at a time. Each check costs a few pings, and takes a probe
 /// timeout.
 pub const MAX_ADDRESS_DISPUTES: usize = 64;
 
 /// The highest number of exchanges that one join runs at the same time.
-pub const MAX_PARALLEL_JOINS: usize = 8;
+pub(crate) const MAX_PARALLEL_JOINS: usize = 8;

@@ -20,7 +20,7 @@ pub struct Id<T>(u32, PhantomData<fn() -> T>);
 
 impl<T> Id<T> {
     /// The id of the first entry of a table.
-    pub const FIRST: Self = Id(0, PhantomData);
+    pub(crate) const FIRST: Self = Id(0, PhantomData);
 
     fn of(slot: u32) -> Self {
         Id(slot, PhantomData)
@@ -195,7 +195,7 @@ impl<T: Named + Clone> NameTable<T> {
     }
 
     /// The entry with this name.
-    pub fn by_name_mut(&mut self, name: &str) -> Option<&mut T> {
+    pub(crate) fn by_name_mut(&mut self, name: &str) -> Option<&mut T> {
         let id = self.find(name)?;
         self.get_mut(id)
     }

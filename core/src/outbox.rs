@@ -33,7 +33,7 @@ impl<T> Outbox<T> {
     }
 
     /// Drops the newest entry if `merge` has added it to the one before.
-    pub fn merge_last(&mut self, merge: impl FnOnce(&mut T, &T) -> bool) {
+    pub(crate) fn merge_last(&mut self, merge: impl FnOnce(&mut T, &T) -> bool) {
         let Some(last) = self.0.pop_back() else { return };
         if !self.0.back_mut().is_some_and(|before| merge(before, &last)) {
             self.0.push_back(last);

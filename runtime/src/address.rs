@@ -15,7 +15,7 @@ use fyrd_core::serf::RawAddr;
 pub const DEFAULT_PORT: u16 = 7946;
 
 /// The error if the host has no address to announce. It starts with the same words as Serf's.
-pub const NO_PRIVATE_ADDRESS: &str =
+pub(crate) const NO_PRIVATE_ADDRESS: &str =
     "No private IP address found, and explicit IP not provided; set -bind or -advertise";
 
 /// The advice for an address that lacks its host or its port.

@@ -218,7 +218,7 @@ impl SeedJoiner {
 
     /// Serves the node's requests to resolve seeds. Once some names are resolved, it replies without waiting for slow
     /// lookups, whose results go into the next reply.
-    pub async fn serve_name_lookups(self, mut requests: mpsc::Receiver<Vec<Arc<str>>>) {
+    pub(crate) async fn serve_name_lookups(self, mut requests: mpsc::Receiver<Vec<Arc<str>>>) {
         let mut lookups = JoinSet::new();
         let mut pending = BTreeSet::new();
         let mut resolved = BTreeMap::new();

@@ -196,7 +196,7 @@ impl Thief {
 }
 
 /// A random key.
-pub fn draw_key(rng: &mut Xoshiro256PlusPlus) -> Key {
+pub(crate) fn draw_key(rng: &mut Xoshiro256PlusPlus) -> Key {
     Key::from_bytes(Cipher::Aes256Gcm, &rng.random::<[u8; 32]>()).expect("32 bytes are a key")
 }
 

@@ -173,7 +173,7 @@ impl Checks {
     }
 
     /// Lists [`BOOTING`] among the failing checks until `booted` completes. Call this within a `LocalRuntime`.
-    pub fn boot_until(&self, booted: impl Future<Output = ()> + 'static) {
+    pub(crate) fn boot_until(&self, booted: impl Future<Output = ()> + 'static) {
         let shared = Rc::clone(&self.shared);
         shared.is_booting.set(true);
         spawn_local(supervise("the boot monitor", async move {
@@ -184,12 +184,12 @@ impl Checks {
     }
 
     /// True while the host is out of service because it boots.
-    pub fn is_booting(&self) -> bool {
+    pub(crate) fn is_booting(&self) -> bool {
         self.shared.is_booting.get()
     }
 
     /// Waits until each check has a result. After `max_wait`, checks without a result count as failing.
-    pub async fn first_results(&self, max_wait: Duration) {
+    pub(crate) async fn first_results(&self, max_wait: Duration) {
         self.wait(max_wait, false, DebouncedState::has_result).await;
     }
 
@@ -271,7 +271,7 @@ impl Checks {
     }
 
     /// Sets the tags that commands find in their environment from now on.
-    pub fn learn_tags(&self, tags: &Tags) {
+    pub(crate) fn learn_tags(&self, tags: &Tags) {
         self.shared.tags.replace(tags.clone());
     }
 

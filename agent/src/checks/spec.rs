@@ -64,7 +64,7 @@ impl Spec {
 
     /// True if the command searches the command lines of processes, and finds its own shell or `grep`. Such a check
     /// passes even if the wanted process is missing.
-    pub fn finds_itself(&self) -> bool {
+    pub(crate) fn finds_itself(&self) -> bool {
         // The pattern `[n]ginx` does not match its own text.
         let mut after_brackets = self.command.split('[').skip(1);
         if after_brackets.any(|rest| rest.starts_with(char::is_alphanumeric))

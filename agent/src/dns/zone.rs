@@ -78,7 +78,7 @@ impl Zone {
 
     /// The same zone with this threshold for [`retain_ready`](fyrd_runtime::members::ready::retain_ready).
     #[must_use]
-    pub fn with_ready_threshold(self, ready_threshold: f64) -> Zone {
+    pub(crate) fn with_ready_threshold(self, ready_threshold: f64) -> Zone {
         Zone {
             ready_threshold,
             ..self
@@ -94,20 +94,20 @@ impl Zone {
 
     /// The same zone with this address for its name server.
     #[must_use]
-    pub fn served_at(self, server: IpAddr) -> Zone {
+    pub(crate) fn served_at(self, server: IpAddr) -> Zone {
         Zone { server, ..self }
     }
 
     /// The same zone with the changing address of this node for its name server.
     #[must_use]
-    pub fn served_by(self, node: watch::Receiver<OwnAddress>) -> Zone {
+    pub(crate) fn served_by(self, node: watch::Receiver<OwnAddress>) -> Zone {
         let node = Some(node);
         Zone { node, ..self }
     }
 
     /// The same zone for the host `me`, whose site is the value of the tag `tag`.
     #[must_use]
-    pub fn at_site_of(self, me: &str, tag: &str) -> Zone {
+    pub(crate) fn at_site_of(self, me: &str, tag: &str) -> Zone {
         let site = Some((tag.to_owned(), me.to_owned()));
         Zone { site, ..self }
     }

@@ -122,7 +122,7 @@ impl MemberCoalescer {
 
     /// The events that are due: at most one of each kind, with all its members. Updates come last, because a member's
     /// join must precede its update.
-    pub fn poll_events(&mut self, now: Time) -> Vec<Event> {
+    pub(crate) fn poll_events(&mut self, now: Time) -> Vec<Event> {
         if !self.window.close_if_due(now) {
             return Vec::new();
         }

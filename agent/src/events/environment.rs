@@ -21,7 +21,7 @@ pub fn variables(event: &Event, name: &str, tags: &Tags) -> Vec<(String, String)
 }
 
 /// The script's standard input: a line for each member, or the payload with a line break at its end.
-pub fn standard_input(event: &Event) -> Vec<u8> {
+pub(crate) fn standard_input(event: &Event) -> Vec<u8> {
     match event {
         Event::Member { members, .. } => members.iter().map(|m| member_line(m)).collect::<String>().into(),
         Event::Isolation { .. } => Vec::new(),

@@ -24,7 +24,7 @@ impl Hub {
     }
 
     /// Returns true if any subscription is still open.
-    pub fn has_subscribers(&self) -> bool {
+    pub(crate) fn has_subscribers(&self) -> bool {
         self.0.borrow().iter().any(|subscriber| !subscriber.is_closed())
     }
 

@@ -28,5 +28,5 @@ pub mod spec;
 mod standby;
 #[cfg(test)]
 mod test_node;
-pub mod user_coalesce;
+pub(crate) mod user_coalesce;
 mod window;

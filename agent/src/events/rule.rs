@@ -279,7 +279,7 @@ impl HandlerConditions {
 
     /// Applies the conditions to an event, on an agent with `own_tags`. Returns the event, reduced to the
     /// members that match `of`, or `None` if the handler must not run.
-    pub fn filter_event(&self, event: &Arc<Event>, own_tags: &Tags) -> Option<Arc<Event>> {
+    pub(crate) fn filter_event(&self, event: &Arc<Event>, own_tags: &Tags) -> Option<Arc<Event>> {
         if self.at.as_ref().is_some_and(|at| !at.matches(own_tags)) {
             return None;
         }

@@ -52,7 +52,7 @@ pub struct View {
 
 impl View {
     /// Moves the members out of the view, each with the address at which programs on this host can reach it.
-    pub fn take_with_reachable_addrs(&mut self) -> Vec<Arc<Member>> {
+    pub(crate) fn take_with_reachable_addrs(&mut self) -> Vec<Arc<Member>> {
         with_reachable_addresses(
             std::mem::take(&mut self.members),
             &self.local_addrs,
@@ -63,7 +63,7 @@ impl View {
     /// Like [`View::take_with_reachable_addrs`], with unconfirmed failures listed as alive. Otherwise an
     /// isolated load balancer would drop healthy hosts one by one, and send all traffic to the last of them
     /// when the partition heals.
-    pub fn take_for_routing(&mut self) -> Vec<Arc<Member>> {
+    pub(crate) fn take_for_routing(&mut self) -> Vec<Arc<Member>> {
         for member in &mut self.members {
             if self.unconfirmed_failures.contains(&member.name) {
                 Arc::make_mut(member).status = MemberStatus::Alive;

@@ -80,7 +80,7 @@ impl HandlerSpec {
     }
 
     /// The handler's filters as a comma-separated list, such as `member-join,user:deploy`.
-    pub fn format_filters(&self) -> String {
+    pub(crate) fn format_filters(&self) -> String {
         let filter = |filter: &EventFilter| match &*filter.name {
             "" => filter.event.clone(),
             name => format!("{}:{name}", filter.event),
@@ -89,7 +89,7 @@ impl HandlerSpec {
     }
 
     /// Parses a handler that is given as a JSON object in the configuration.
-    pub fn parse_object(text: &str, shell: Shell) -> Result<HandlerSpec, ObjectError> {
+    pub(crate) fn parse_object(text: &str, shell: Shell) -> Result<HandlerSpec, ObjectError> {
         let (script, definition) = RawDefinition::parse_object(text)?;
         if script.is_empty() {
             return Err(ObjectError::at("command", "command is empty".to_owned()));
@@ -103,7 +103,7 @@ impl HandlerSpec {
 
     /// The reason why the handler does not work as intended, if one is known: a probable error in its
     /// definition, or a program that cannot run. This reads the program's file, so it can block.
-    pub fn find_problem(&self) -> Option<String> {
+    pub(crate) fn find_problem(&self) -> Option<String> {
         let of_program = || match &self.file {
             Some(file) => program::diagnose_program(file),
             None => program::diagnose_command(&self.script, self.shell),

@@ -93,7 +93,7 @@ impl<T> UserCoalescer<T> {
     }
 
     /// The events that are due.
-    pub fn poll_events(&mut self, now: Time) -> Vec<(Arc<Event>, T)> {
+    pub(crate) fn poll_events(&mut self, now: Time) -> Vec<(Arc<Event>, T)> {
         if self.window.close_if_due(now) {
             self.flush_up_to_ltime(u64::MAX)
         } else {
@@ -103,7 +103,7 @@ impl<T> UserCoalescer<T> {
 
     /// Removes and returns the held events up to this Lamport time, in delivery order. Call this before an
     /// event that is not coalesced is delivered, so that it does not overtake older ones.
-    pub fn flush_up_to_ltime(&mut self, ltime: u64) -> Vec<(Arc<Event>, T)> {
+    pub(crate) fn flush_up_to_ltime(&mut self, ltime: u64) -> Vec<(Arc<Event>, T)> {
         let mut released = Vec::new();
         while let Some(first) = self.held.first_entry().filter(|first| first.key().0 <= ltime) {
             if let Some((ltime, name, _)) = delivery_order_key(&first.get().0)

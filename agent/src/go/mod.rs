@@ -2,7 +2,7 @@
 
 mod json;
 mod number;
-pub mod printable;
+pub(crate) mod printable;
 mod quote;
 mod repeated;
 mod time;

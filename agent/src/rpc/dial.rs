@@ -19,13 +19,13 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// The prefix of a Unix socket's path.
-pub const UNIX_PREFIX: &str = "unix:";
+pub(crate) const UNIX_PREFIX: &str = "unix:";
 
 /// The admin socket (`rpc_socket`) of an agent from Fyrd's packages.
-pub const ADMIN_SOCKET: &str = "/run/fyrd/rpc.sock";
+pub(crate) const ADMIN_SOCKET: &str = "/run/fyrd/rpc.sock";
 
 /// The admin socket's path on this operating system (docs/systems.md). macOS and FreeBSD have no /run.
-pub const SYSTEM_ADMIN_SOCKET: &str = if cfg!(target_os = "macos") {
+pub(crate) const SYSTEM_ADMIN_SOCKET: &str = if cfg!(target_os = "macos") {
     "/usr/local/var/run/fyrd/rpc.sock"
 } else if cfg!(target_os = "freebsd") {
     "/var/run/fyrd/rpc.sock"

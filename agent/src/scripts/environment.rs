@@ -7,7 +7,7 @@ use crate::secret::Secret;
 
 /// Variables with secrets for the agent and for commands. Scripts do not inherit them, because scripts may log or
 /// upload their environment. For the exception see [`rpc_token_variable`].
-pub const SECRET_VARIABLES: [&str; 3] = ["FYRD_ENCRYPT_KEY", "FYRD_RPC_AUTH", RPC_TOKEN_VARIABLE];
+pub(crate) const SECRET_VARIABLES: [&str; 3] = ["FYRD_ENCRYPT_KEY", "FYRD_RPC_AUTH", RPC_TOKEN_VARIABLE];
 
 const RPC_TOKEN_VARIABLE: &str = "SERF_RPC_AUTH";
 
@@ -29,7 +29,7 @@ const PACKAGED_TUNABLES: &str = "glibc.malloc.mmap_threshold=131072:glibc.malloc
     glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0";
 
 /// The names of the agent's variables that scripts do not inherit.
-pub fn withheld_variables() -> impl Iterator<Item = &'static str> {
+pub(crate) fn withheld_variables() -> impl Iterator<Item = &'static str> {
     const TUNABLES: &str = "GLIBC_TUNABLES";
     let is_packaged = std::env::var_os(TUNABLES).is_some_and(|value| value == PACKAGED_TUNABLES);
     let always = SECRET_VARIABLES.into_iter().chain(SERVICE_VARIABLES);
@@ -63,14 +63,14 @@ impl RpcAccess {
 
 /// The agent's own `SERF_RPC_AUTH`, the token for its RPC port, if it is set. Event handlers inherit it, as
 /// with Serf.
-pub fn rpc_token_variable() -> Option<(String, String)> {
+pub(crate) fn rpc_token_variable() -> Option<(String, String)> {
     let token = std::env::var(RPC_TOKEN_VARIABLE).ok()?;
     Some((RPC_TOKEN_VARIABLE.to_string(), token))
 }
 
 /// `SERF_RPC_ADDR` with the agent's Unix socket, if it has one and the variable is not set already. Without
 /// it, commands in event handlers would try the default port.
-pub fn rpc_addr_variable(socket: Option<&str>) -> Option<(String, String)> {
+pub(crate) fn rpc_addr_variable(socket: Option<&str>) -> Option<(String, String)> {
     const ADDRESS: &str = "SERF_RPC_ADDR";
     let is_set = std::env::var_os(ADDRESS).is_some_and(|address| !address.is_empty());
     if is_set {
@@ -80,7 +80,7 @@ pub fn rpc_addr_variable(socket: Option<&str>) -> Option<(String, String)> {
 }
 
 /// The variables with this node's name and current tags.
-pub fn node_variables(name: &str, tags: &Tags) -> Vec<(String, String)> {
+pub(crate) fn node_variables(name: &str, tags: &Tags) -> Vec<(String, String)> {
     let role = tags.get("role").map_or("", String::as_str);
     let mut variables = vec![
         ("SERF_SELF_NAME".to_string(), name.to_string()),

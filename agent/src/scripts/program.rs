@@ -71,13 +71,13 @@ pub fn access_warning(path: &Path) -> Option<String> {
 
 /// Always `None`, because this code cannot reproduce how Windows finds programs.
 #[cfg(not(unix))]
-pub fn diagnose_command(_line: &str, _shell: Shell) -> Option<String> {
+pub(crate) fn diagnose_command(_line: &str, _shell: Shell) -> Option<String> {
     None
 }
 
 /// Always `None`, because this code cannot reproduce how Windows finds programs.
 #[cfg(not(unix))]
-pub fn diagnose_program(_path: &Path) -> Option<String> {
+pub(crate) fn diagnose_program(_path: &Path) -> Option<String> {
     None
 }
 

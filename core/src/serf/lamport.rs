@@ -20,7 +20,7 @@ pub struct LamportClock {
 
 impl LamportClock {
     /// A clock that continues from `time`. Clocks start at 1, because stamp 0 means "never".
-    pub fn from_time(time: u64) -> Self {
+    pub(crate) fn from_time(time: u64) -> Self {
         LamportClock {
             time: time.max(1),
             announced: 0,
@@ -38,7 +38,7 @@ impl LamportClock {
     }
 
     /// Returns the stamp for a message of this node, and advances the clock.
-    pub fn stamp(&mut self) -> u64 {
+    pub(crate) fn stamp(&mut self) -> u64 {
         let stamp = self.time;
         self.time = stamp.saturating_add(1);
         self.announced = self.time;

@@ -82,8 +82,7 @@ use crate::wire::WireCoordinate;
 
 /// A request from the Serf layer to the SWIM layer, which the node forwards.
 #[derive(Debug)]
-#[doc(hidden)]
-pub enum SwimRequest {
+pub(crate) enum SwimRequest {
     /// Exchange states with all of these nodes. [`Delegate::join_ended`](crate::swim::delegate::Delegate)
     /// reports the end.
     Join {
@@ -146,8 +145,7 @@ enum Timer {
 }
 
 /// The Serf state machine. [`Node`](crate::node::Node) calls it together with the SWIM layer.
-#[doc(hidden)]
-pub struct Serf {
+pub(crate) struct Serf {
     cx: Context,
     members: MemberList,
     events: UserEvents,
@@ -263,7 +261,7 @@ impl Serf {
     }
 
     /// Handles the timers that are due. Call this at [`Serf::next_deadline`].
-    pub fn handle_tick(&mut self, now: Time) {
+    pub(crate) fn handle_tick(&mut self, now: Time) {
         self.cx.now = now;
         if let Some(exchange) = &mut self.keys.host_key_exchange {
             exchange.handle_tick(&mut self.cx, &self.members, self.queries.clock.time());
@@ -374,7 +372,7 @@ impl Serf {
     }
 
     /// Completes the leave. The agent is about to exit, so user events are rejected from now on.
-    pub fn end_leave(&mut self) {
+    pub(crate) fn end_leave(&mut self) {
         self.events.stop();
     }
 
@@ -386,7 +384,7 @@ impl Serf {
     }
 
     /// Returns true if the gossip queue is short enough for another user event to reach all members in time.
-    pub fn has_room_for_event(&self) -> bool {
+    pub(crate) fn has_room_for_event(&self) -> bool {
         let limit = broadcasts::transmit_limit(&self.cx.config.profile, self.members.len());
         self.events.has_room_in_gossip_queue(&self.cx, limit)
     }
@@ -448,7 +446,7 @@ impl Serf {
     }
 
     /// Answers a key query with the result of its [`Effect::Keyring`].
-    pub fn handle_keyring(&mut self, id: KeyringId, result: &KeyringResult) {
+    pub(crate) fn handle_keyring(&mut self, id: KeyringId, result: &KeyringResult) {
         self.answer_key_query(id, result, "");
     }
 
@@ -470,7 +468,7 @@ impl Serf {
     }
 
     /// Sets the configured seeds. The node rejoins a seed whenever it is not a member.
-    pub fn handle_seeds(&mut self, now: Time, seeds: Seeds) {
+    pub(crate) fn handle_seeds(&mut self, now: Time, seeds: Seeds) {
         self.cx.now = now;
         self.dialer.handle_seeds(&mut self.cx, &self.members, seeds);
     }
@@ -495,7 +493,7 @@ impl Serf {
     }
 
     /// Schedules joins to the addresses at which mDNS discovery has found agents.
-    pub fn handle_discovered(&mut self, now: Time, addrs: &[SocketAddr]) {
+    pub(crate) fn handle_discovered(&mut self, now: Time, addrs: &[SocketAddr]) {
         self.cx.now = now;
         self.dialer.handle_discovered(&mut self.cx, &self.members, addrs);
     }
@@ -593,7 +591,7 @@ impl Serf {
     }
 
     /// Returns true if a member of this run or the last one is a gateway: a relay for hosts behind NAT.
-    pub fn remembers_gateway(&self) -> bool {
+    pub(crate) fn remembers_gateway(&self) -> bool {
         let listed = self.members.iter().map(|entry| &entry.facts);
         let absent = self.members.alive_in_last_run().map(|record| &record.facts);
         listed
@@ -655,7 +653,7 @@ impl Serf {
     }
 
     /// The snapshot record of a member. The SWIM layer adds the incarnation.
-    pub fn member_record(&self, now: Time, name: &str) -> Option<MemberRecord> {
+    pub(crate) fn member_record(&self, now: Time, name: &str) -> Option<MemberRecord> {
         self.members.snapshot_record_of(now, name)
     }
 
@@ -665,7 +663,7 @@ impl Serf {
     }
 
     /// Emits records for all state that must survive a restart, to fill an empty snapshot.
-    pub fn record_everything(&mut self) {
+    pub(crate) fn record_everything(&mut self) {
         self.members.record_all(&mut self.cx);
         self.events.record_all(&mut self.cx);
         self.queries.record_all(&mut self.cx);

@@ -24,13 +24,13 @@ pub fn suspicion_bounds(
 
 /// The number of independent confirmations that shorten a suspicion to its minimum (Lifeguard's k). It is 0
 /// in a cluster that has too few other members to confirm.
-pub fn expected_confirmations(mult: u32, n: usize) -> u32 {
+pub(crate) fn expected_confirmations(mult: u32, n: usize) -> u32 {
     let k = mult.saturating_sub(2);
     if n < k as usize + 2 { 0 } else { k }
 }
 
 /// The whole length of a suspicion after `confirmations` of `k` expected confirmations have arrived.
-pub fn suspicion_timeout(confirmations: u32, k: u32, min: Duration, max: Duration) -> Duration {
+pub(crate) fn suspicion_timeout(confirmations: u32, k: u32, min: Duration, max: Duration) -> Duration {
     if k == 0 {
         return min;
     }
@@ -41,7 +41,7 @@ pub fn suspicion_timeout(confirmations: u32, k: u32, min: Duration, max: Duratio
 }
 
 /// The number of times that each node sends a broadcast (docs/internals/protocol.md#a20-broadcast-queue).
-pub fn retransmit_limit(mult: u32, n: usize) -> u32 {
+pub(crate) fn retransmit_limit(mult: u32, n: usize) -> u32 {
     // The logarithm of n + 1, rounded up.
     let digits = n.checked_ilog10().map_or(0, |log| log + 1);
     mult.saturating_mul(digits)

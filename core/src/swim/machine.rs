@@ -56,7 +56,7 @@ impl Swim {
     }
 
     /// Handles one message of a datagram. Call `Swim::record_datagram` for the datagram first.
-    pub fn handle_message(&mut self, cx: &mut Context<'_>, from: SocketAddr, message: &Message<'_>) {
+    pub(crate) fn handle_message(&mut self, cx: &mut Context<'_>, from: SocketAddr, message: &Message<'_>) {
         self.path.handle_message(cx, &mut self.detector, from, message);
     }
 
@@ -126,7 +126,7 @@ impl Swim {
     }
 
     /// Handles all timers that are due. Call this at [`Shared::next_deadline`](super::Shared::next_deadline).
-    pub fn handle_tick(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn handle_tick(&mut self, cx: &mut Context<'_>) {
         if let Some(due) = cx.timers.next().filter(|due| *due <= cx.now) {
             self.detector.note_late_timer(cx, cx.now.since(due));
             self.path

@@ -30,12 +30,10 @@
 //! | site | the hosts with the same site tag, such as a data centre; they suspect each other with a shorter timeout |
 //! | withdrawn | no member reaches this node, so it neither probes, accuses nor refutes |
 
-#[doc(hidden)]
-pub mod delegate;
+pub(crate) mod delegate;
 mod detector;
 mod exchange;
-#[doc(hidden)]
-pub mod failure;
+pub(crate) mod failure;
 #[doc(hidden)]
 pub mod formulas;
 mod gossip;
@@ -51,8 +49,7 @@ mod probe;
 pub mod profile;
 mod range_request;
 mod reach;
-#[doc(hidden)]
-pub mod sites;
+pub(crate) mod sites;
 mod suspects;
 #[cfg(test)]
 mod test_node;
@@ -83,18 +80,16 @@ use crate::time::Time;
 
 #[doc(hidden)]
 pub use gossip::{packet, queue};
+pub(crate) use machine::Swim;
 #[doc(hidden)]
-pub use machine::Swim;
-#[doc(hidden)]
-pub use members::{pool, version};
+pub use members::pool;
 pub(crate) use path::local::Nearby;
 #[doc(hidden)]
 pub use suspects::outages::Outage;
 
 /// The configuration of the SWIM layer.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
-pub struct SwimConfig {
+pub(crate) struct SwimConfig {
     /// The name, address, metadata and protocol versions that this node announces.
     pub facts: Facts,
     /// The port that the sockets are bound to. If a peer announces port 0, this port is used for it.
@@ -149,8 +144,7 @@ pub enum Egress {
 
 /// The state that all parts of the SWIM layer use. Each part gets it as a [`Context`].
 #[derive(Debug)]
-#[doc(hidden)]
-pub struct Shared {
+pub(crate) struct Shared {
     config: SwimConfig,
     rng: Xoshiro256PlusPlus,
     timers: Timers,
@@ -244,8 +238,7 @@ impl Shared {
 }
 
 /// The state that the parts of the SWIM layer share while they handle one input.
-#[doc(hidden)]
-pub struct Context<'a> {
+pub(crate) struct Context<'a> {
     now: Time,
     config: &'a SwimConfig,
     rng: &'a mut Xoshiro256PlusPlus,
@@ -459,7 +452,7 @@ pub(crate) mod testing {
 
     /// Starts a node with `others` further members ("n1", "n2", ...), and makes `timers` timers fire 300 ms
     /// late.
-    pub fn after_late_timers(others: u8, timers: usize) -> (Swim, TestEnv) {
+    pub(crate) fn after_late_timers(others: u8, timers: usize) -> (Swim, TestEnv) {
         let (mut swim, mut env) = start(1);
         let (cx, detector) = (&mut env.at(Time::ZERO), &mut swim.detector);
         for i in 1..=others {

@@ -42,7 +42,7 @@ impl Previous {
     }
 
     /// Adds the field to the user message of an event with this Lamport time, unless that would exceed `room` bytes.
-    pub fn add_to(self, message: &mut Vec<u8>, ltime: u64, room: usize) {
+    pub(crate) fn add_to(self, message: &mut Vec<u8>, ltime: u64, room: usize) {
         let Some(packed) = self.pack(ltime) else {
             return;
         };

@@ -249,12 +249,12 @@ impl Handle {
     }
 
     /// True if the directory of the keyring file is read-only, or its disk is full.
-    pub async fn cannot_save_keyring(&self) -> bool {
+    pub(crate) async fn cannot_save_keyring(&self) -> bool {
         self.key_store.cannot_save_file().await
     }
 
     /// Responds to a member's query for this agent's status report. A failure is only logged.
-    pub async fn respond_with_status_report(
+    pub(crate) async fn respond_with_status_report(
         self,
         (ltime, id): QueryKey,
         config: Option<u32>,
@@ -302,7 +302,7 @@ impl Handle {
 
     /// Subscribes to the node's requests to resolve host names. The node sends another request only after it
     /// has received the result of the last one.
-    pub async fn subscribe_name_lookups(&self) -> Result<mpsc::Receiver<Vec<Arc<str>>>, Stopped> {
+    pub(crate) async fn subscribe_name_lookups(&self) -> Result<mpsc::Receiver<Vec<Arc<str>>>, Stopped> {
         let (sender, receiver) = mpsc::channel(1);
         self.send(Request::SubscribeNameLookups(sender)).await?;
         Ok(receiver)
@@ -316,14 +316,14 @@ impl Handle {
     }
 
     /// Subscribes to the events of the host key exchange, and to changes of the primary key.
-    pub async fn subscribe_key_updates(&self) -> Result<mpsc::Receiver<KeyUpdate>, Stopped> {
+    pub(crate) async fn subscribe_key_updates(&self) -> Result<mpsc::Receiver<KeyUpdate>, Stopped> {
         let (sender, receiver) = mpsc::channel(KEY_UPDATE_QUEUE_LEN);
         self.send(Request::SubscribeKeyUpdates(sender)).await?;
         Ok(receiver)
     }
 
     /// Sends an input to the protocol by which members exchange their public keys.
-    pub async fn send_host_key_input(&self, input: host_keys::Input) -> Result<(), Stopped> {
+    pub(crate) async fn send_host_key_input(&self, input: host_keys::Input) -> Result<(), Stopped> {
         self.send(Request::HostKeyInput(input)).await
     }
 
@@ -354,7 +354,7 @@ impl Handle {
 
     /// A copy of the keyring; `None` without encryption, and while a key replacement is holding a key back
     /// (hiding it from other members).
-    pub async fn keyring_unless_replacing_key(&self) -> Result<Option<Keyring>, Stopped> {
+    pub(crate) async fn keyring_unless_replacing_key(&self) -> Result<Option<Keyring>, Stopped> {
         let (asker, response) = oneshot::channel();
         self.send(Request::KeyringUnlessReplacingKey(asker)).await?;
         self.wait_for_response(response).await
@@ -366,7 +366,7 @@ impl Handle {
     }
 
     /// Keeps the stored keyring up to date until the driver stops.
-    pub async fn maintain_keys(self) {
+    pub(crate) async fn maintain_keys(self) {
         let has_reached_peer =
             || async { (!self.requests.is_closed()).then(|| self.peer_search.reached_peer.load(Relaxed)) };
         self.key_store.maintain(has_reached_peer).await;

@@ -68,7 +68,7 @@ impl Handle {
 
     /// Subscribes to the host key operations that other agents' rotations need. Without a subscriber, this
     /// host cannot take part in a rotation that excludes a host.
-    pub async fn subscribe_key_jobs(&self) -> Result<mpsc::Receiver<(JobId, Job)>, Stopped> {
+    pub(crate) async fn subscribe_key_jobs(&self) -> Result<mpsc::Receiver<(JobId, Job)>, Stopped> {
         let (jobs, receiver) = mpsc::channel(REQUEST_QUEUE_LEN);
         self.send(Request::KeyManagement(KeyRequest::SubscribeJobs(jobs)))
             .await?;
@@ -76,7 +76,7 @@ impl Handle {
     }
 
     /// Reports the result of a host key operation to the endpoint.
-    pub async fn finish_key_job(&self, id: JobId, result: Result<KeyBytes, Problem>) {
+    pub(crate) async fn finish_key_job(&self, id: JobId, result: Result<KeyBytes, Problem>) {
         let result = result.map_err(|problem| problem.to_string());
         let done = KeyRequest::Input(Input::JobDone { id, result });
         // An error means that the agent is stopping.

@@ -146,7 +146,7 @@ mod system {
 
     use tokio::net::UdpSocket;
 
-    pub fn report_destinations(_: &UdpSocket, _: bool) -> bool {
+    pub(crate) fn report_destinations(_: &UdpSocket, _: bool) -> bool {
         false
     }
 

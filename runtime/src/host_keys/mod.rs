@@ -168,7 +168,7 @@ impl HostKeys {
     /// # Errors
     /// If the key of that host is unknown or revoked. `Ok(None)` if the message is not from that host, or not for
     /// this one.
-    pub async fn open_from(
+    pub(crate) async fn open_from(
         &self,
         from: &str,
         context: &[u8],
@@ -262,7 +262,7 @@ impl HostKeys {
 
     /// Revokes the keys of the hosts that a rotation leaves out as too new, because the thief may have started them.
     /// There may be many, so they are delivered in the background and do not delay the rotation.
-    pub async fn revoke_new_hosts(&self, exclusion: &Exclusion) -> Result<(), Problem> {
+    pub(crate) async fn revoke_new_hosts(&self, exclusion: &Exclusion) -> Result<(), Problem> {
         self.change(|list, today| {
             let trust = Trust::of(list, TrustPolicy::Excluding(exclusion));
             let keys = |is_admitted: bool| -> BTreeSet<HostId> {
@@ -289,7 +289,7 @@ impl HostKeys {
 
     /// The statements that a rotation sends to all its recipients. They revoke the keys of the stolen hosts, and void
     /// the confirmations made by all excluded hosts.
-    pub async fn rotation_statements(&self, exclusion: &Exclusion) -> Result<Vec<String>, Problem> {
+    pub(crate) async fn rotation_statements(&self, exclusion: &Exclusion) -> Result<Vec<String>, Problem> {
         let (list, _) = self.refresh().await?;
         let trust = Trust::of(&list, TrustPolicy::Excluding(exclusion));
         let without_exclusion = Trust::of(&list, TrustPolicy::All);
@@ -330,7 +330,7 @@ impl HostKeys {
     }
 
     /// Stores a statement from a rotation's leader. On the leader itself, also queues it for hosts that are offline.
-    pub async fn store_rotation_statement(&self, leader: &str, note: &str) -> Result<(), Problem> {
+    pub(crate) async fn store_rotation_statement(&self, leader: &str, note: &str) -> Result<(), Problem> {
         let statement = Statement::parse(note);
         let Some(statement) =
             statement.filter(|note| matches!(note.claim, Claim::Revoke(_) | Claim::Void(_)))

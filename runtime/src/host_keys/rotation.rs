@@ -10,7 +10,7 @@ use fyrd_core::serf::keyring::KeyBytes;
 
 impl HostKeys {
     /// Performs the host key operations that rotation leaders request, until the driver stops.
-    pub async fn serve_rotations(self: Arc<Self>) {
+    pub(crate) async fn serve_rotations(self: Arc<Self>) {
         let Ok(mut jobs) = self.driver.subscribe_key_jobs().await else {
             return;
         };

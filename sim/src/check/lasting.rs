@@ -29,7 +29,7 @@ impl<K: Ord + Clone> ConditionTimer<K> {
 
     /// Ends the current check, and forgets the conditions that it did not record. Returns those that have lasted longer
     /// than `bound`, each only once.
-    pub fn take_overdue(&mut self, now: Time, bound: Duration) -> Vec<K> {
+    pub(crate) fn take_overdue(&mut self, now: Time, bound: Duration) -> Vec<K> {
         let mut seen = std::mem::take(&mut self.seen);
         seen.sort();
         self.since.retain(|key, _| seen.binary_search(key).is_ok());

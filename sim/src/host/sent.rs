@@ -57,17 +57,17 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    pub fn note_command(&mut self, now: Time, id: CommandId, command: &Command) {
+    pub(crate) fn note_command(&mut self, now: Time, id: CommandId, command: &Command) {
         if matches!(command, Command::UserEvent { .. }) {
             self.unsent.push_back((id, now, command.clone()));
         }
     }
 
-    pub fn note_crash(&mut self) {
+    pub(crate) fn note_crash(&mut self) {
         self.lost += self.unsent.drain(..).len();
     }
 
-    pub fn has_unsent(&self) -> bool {
+    pub(crate) fn has_unsent(&self) -> bool {
         !self.unsent.is_empty()
     }
 }

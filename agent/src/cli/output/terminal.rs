@@ -61,7 +61,7 @@ impl<'a> Terminal<'a> {
 
     /// Sends all further lines to stderr, including errors and usage. Only [`Terminal::raw`] still reaches stdout, so
     /// that a script cannot take an error for the result.
-    pub fn reserve_stdout(&mut self) {
+    pub(crate) fn reserve_stdout(&mut self) {
         self.is_stdout_reserved = true;
     }
 
@@ -71,7 +71,7 @@ impl<'a> Terminal<'a> {
     }
 
     /// True if stdout is a terminal, where people see the results.
-    pub fn is_screen(&self) -> bool {
+    pub(crate) fn is_screen(&self) -> bool {
         self.is_screen
     }
 
@@ -82,19 +82,19 @@ impl<'a> Terminal<'a> {
     }
 
     /// True if stdout is a terminal that shows colours (no-color.org).
-    pub fn has_colours(&self) -> bool {
+    pub(crate) fn has_colours(&self) -> bool {
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         !no_color && self.has_escape_sequences()
     }
 
     /// True if stdout is a terminal that interprets ANSI escape sequences. On Windows, this enables them.
-    pub fn has_escape_sequences(&self) -> bool {
+    pub(crate) fn has_escape_sequences(&self) -> bool {
         let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
         self.is_screen && !is_dumb && enable_escape_sequences()
     }
 
     /// True if stderr is a terminal, so that a person reads the hints.
-    pub fn shows_hints(&self) -> bool {
+    pub(crate) fn shows_hints(&self) -> bool {
         self.shows_hints
     }
 
@@ -162,7 +162,7 @@ impl<'a> Terminal<'a> {
 
     /// Writes help that the user has asked for. Programs get it on stderr, as from Serf. If stderr is a terminal, it
     /// goes to stdout, so that `-help | less` works.
-    pub fn requested_help(&mut self, text: &str) {
+    pub(crate) fn requested_help(&mut self, text: &str) {
         if self.shows_hints {
             let written = self.out.write_all(printable::lines(text).as_bytes());
             self.record_write_result(written);
@@ -185,7 +185,7 @@ impl<'a> Terminal<'a> {
     }
 
     /// True if some results could not be written.
-    pub fn is_broken(&self) -> bool {
+    pub(crate) fn is_broken(&self) -> bool {
         self.broken
     }
 

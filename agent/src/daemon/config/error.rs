@@ -21,7 +21,7 @@ pub struct JsonSource<'a> {
 impl JsonSource<'_> {
     /// Prefixes `message` with the file name and the line of the value at the JSON path `keys`. If the path
     /// occurs several times, the last occurrence is used.
-    pub fn message_at_key(&self, keys: &[&str], message: &str) -> String {
+    pub(crate) fn message_at_key(&self, keys: &[&str], message: &str) -> String {
         let path = self.path;
         // Numbers and missing keys have no position of their own, so the line is that of the surrounding value.
         match (1..=keys.len())
@@ -34,7 +34,7 @@ impl JsonSource<'_> {
     }
 
     /// A warning if there is text after the first JSON value, because the parser ignores it.
-    pub fn trailing_text_warning(&self) -> Option<String> {
+    pub(crate) fn trailing_text_warning(&self) -> Option<String> {
         let mut values = serde_json::Deserializer::from_str(self.text).into_iter::<Value>();
         values.next()?.ok()?;
         let end = values.byte_offset();
@@ -52,7 +52,7 @@ impl JsonSource<'_> {
 
     /// Explains a JSON syntax error whose cause is hard to see, such as a curly quote, a comment or YAML
     /// syntax.
-    pub fn explain_syntax_error(&self) -> Option<String> {
+    pub(crate) fn explain_syntax_error(&self) -> Option<String> {
         let mut values = serde_json::Deserializer::from_str(self.text).into_iter::<Value>();
         let error = values.next()?.err()?;
         if let Some(language) = self.detect_other_format() {
@@ -207,7 +207,7 @@ impl PathSegment<'_> {
 
 /// Describes the first Unicode look-alike of a quote or a space in a TOML timing profile, with its line
 /// number. Valid profiles have none.
-pub fn describe_look_alike(toml: &str) -> Option<String> {
+pub(crate) fn describe_look_alike(toml: &str) -> Option<String> {
     toml.lines().zip(1..).find_map(|(line, number)| {
         let code = line.split('#').next()?;
         let letter = code.chars().find(|letter| look_alike::is_look_alike(*letter))?;

@@ -21,7 +21,7 @@ use crate::go;
 use crate::unreadable;
 
 /// The name of the configuration file that is generated for a new Windows service, with its RPC token.
-pub const SERVICE_TOKEN_FILE: &str = "00-rpc.json";
+pub(crate) const SERVICE_TOKEN_FILE: &str = "00-rpc.json";
 
 /// Records which files and directories the options were read from, and what was noticed while reading them.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -52,7 +52,7 @@ pub struct ConfigSources {
 impl ConfigSources {
     /// Fails if no file or environment variable sets an option. A service cannot get a key from flags, so
     /// without any configuration it would gossip unencrypted on all interfaces.
-    pub fn require_service_config(&self) -> Result<(), Problem> {
+    pub(crate) fn require_service_config(&self) -> Result<(), Problem> {
         let is_generated = |file: &String| Path::new(file).ends_with(SERVICE_TOKEN_FILE);
         if self.has_env_options || !self.files.iter().all(is_generated) {
             return Ok(());
@@ -66,7 +66,7 @@ impl ConfigSources {
 
     /// Fails if a reload would lose options because a file or directory has become empty since `before`. That
     /// is usually an accident, caused by an editor, a full disk or an unfinished copy.
-    pub fn check_not_emptied_since(&self, before: &ConfigSources) -> Result<(), Problem> {
+    pub(crate) fn check_not_emptied_since(&self, before: &ConfigSources) -> Result<(), Problem> {
         if let Some(path) = self.empty_files.iter().find(|path| before.files.contains(*path)) {
             return Err(format!(
                 "Error decoding '{path}': the file is now empty; delete it if you want to drop its settings"
@@ -233,13 +233,13 @@ fn key_settings(options: &Options) -> [bool; 2] {
 /// Reads and merges the options of all sources, in this order: the defaults, the configuration files and
 /// directories, the environment, and the flags. Later sources override earlier sources. If several files have
 /// errors, the first file's error is returned, as in Serf.
-pub fn read_options(paths: &[String], flags: &Options) -> Result<(Options, ConfigSources), Problem> {
+pub(crate) fn read_options(paths: &[String], flags: &Options) -> Result<(Options, ConfigSources), Problem> {
     let (options, sources, errors) = read_collecting_errors(paths, env_var, flags);
     errors.into_iter().next().map_or(Ok((options, sources)), Err)
 }
 
 /// Like [`read_options`], but skips the sources that have errors, and returns all errors.
-pub fn read_collecting_errors(
+pub(crate) fn read_collecting_errors(
     paths: &[String],
     variable: impl Fn(&str) -> Option<String>,
     flags: &Options,

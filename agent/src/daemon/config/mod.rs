@@ -20,7 +20,7 @@ pub mod paths;
 pub mod permissions;
 pub mod profile;
 pub mod schema;
-pub mod secret_files;
+pub(crate) mod secret_files;
 pub mod seeds;
 pub mod tags_file;
 #[cfg(test)]

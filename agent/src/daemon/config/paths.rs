@@ -14,7 +14,7 @@ use fyrd_runtime::problem::Problem;
 
 /// Returns an error for each option that takes the path of a key file but was given the key itself. Clears
 /// that option, because other messages print paths and would leak the key.
-pub fn clear_misplaced_keys(options: &mut Options) -> Vec<Problem> {
+pub(crate) fn clear_misplaced_keys(options: &mut Options) -> Vec<Problem> {
     let mut errors = Vec::new();
     for (name, path) in [
         ("-encrypt-file (encrypt_key_file)", &mut options.encrypt_key_file),
@@ -42,7 +42,7 @@ fn looks_like_key(text: &str) -> bool {
 
 /// A warning if the encryption key is a path that happens to be valid base64. It is no error, because a cluster may
 /// run with that key. It omits the path, which is the key.
-pub fn path_as_key_warning(options: &Options) -> Option<&'static str> {
+pub(crate) fn path_as_key_warning(options: &Options) -> Option<&'static str> {
     let text = options.encrypt_key.expose();
     let looks_like_path = text.contains('/') && !text.contains(char::is_uppercase) && !text.contains('=');
     (looks_like_path && parse_key(&options.encrypt_key).is_ok()).then_some(
@@ -53,7 +53,7 @@ pub fn path_as_key_warning(options: &Options) -> Option<&'static str> {
 }
 
 /// A warning for each option with a path that begins with an unexpanded `~`.
-pub fn tilde_warnings(options: &Options) -> Vec<String> {
+pub(crate) fn tilde_warnings(options: &Options) -> Vec<String> {
     let mut options = options.clone();
     let mut warnings = Vec::new();
     for entry in TABLE {
@@ -84,26 +84,26 @@ pub fn tilde_warnings(options: &Options) -> Vec<String> {
 
 /// A warning if a path of the option `name` begins with an unexpanded `~`. It omits the path, which may be a
 /// misplaced secret.
-pub fn tilde_warning(name: &str, paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Option<String> {
+pub(crate) fn tilde_warning(name: &str, paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Option<String> {
     let is_unexpanded = paths.into_iter().any(|path| has_unexpanded_tilde(path.as_ref()));
     is_unexpanded.then(|| format!("Warning: {name}: {TILDE_ADVICE}"))
 }
 
 /// True if the path begins with `~` or `~USER`, and no file has that literal name. Shells expand neither after `=`.
-pub fn has_unexpanded_tilde(path: &Path) -> bool {
+pub(crate) fn has_unexpanded_tilde(path: &Path) -> bool {
     let first = path.iter().next().unwrap_or_default();
     first.as_encoded_bytes().starts_with(b"~") && !Path::new(first).exists()
 }
 
 /// The advice for a path that begins with `~`.
-pub const TILDE_ADVICE: &str = "The shell has not expanded '~', so pass the full path";
+pub(crate) const TILDE_ADVICE: &str = "The shell has not expanded '~', so pass the full path";
 
 fn takes_path(entry: &Entry) -> bool {
     entry.value_placeholder == "<path>" || entry.key.ends_with("profile")
 }
 
 /// A warning for each option whose path has a control character. In JSON, `"C:\temp"` is valid, and contains a tab.
-pub fn control_character_warnings(options: &Options) -> Vec<String> {
+pub(crate) fn control_character_warnings(options: &Options) -> Vec<String> {
     let mut options = options.clone();
     let found = TABLE.iter().filter_map(|entry| match entry.kind {
         OptionKind::Text(place) if takes_path(entry) => {

@@ -16,7 +16,7 @@ pub fn warnings(paths: &[String], options: &Options) -> Vec<String> {
 }
 
 /// A warning if other accounts can change this directory or a file in it, or this file or its directory.
-pub fn writable_path_warning(root: &Path) -> Option<String> {
+pub(crate) fn writable_path_warning(root: &Path) -> Option<String> {
     let danger = |path: &Path| {
         let writers = access::other_writers(path).ok().filter(|all| !all.is_empty())?;
         let text = format!(

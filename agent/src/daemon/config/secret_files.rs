@@ -17,7 +17,7 @@ use crate::secret::Secret;
 use crate::unreadable;
 
 /// Reads the encryption key from a file, which keeps it out of the process list and the configuration.
-pub fn read_key_file(path: &str) -> Result<Secret, Problem> {
+pub(crate) fn read_key_file(path: &str) -> Result<Secret, Problem> {
     const EXPECTED_CONTENT: &str =
         "one key, from 'fyrd keys export' on a member, or from 'fyrd keygen' for a new cluster";
     let text = read_secret_file(path, "encryption key", EXPECTED_CONTENT)?;
@@ -53,7 +53,7 @@ pub fn read_key_file(path: &str) -> Result<Secret, Problem> {
 }
 
 /// Reads the file with the token for HTTP clients.
-pub fn read_token(path: &str) -> Result<Zeroizing<String>, Problem> {
+pub(crate) fn read_token(path: &str) -> Result<Zeroizing<String>, Problem> {
     const EXPECTED_CONTENT: &str = "one token of printable ASCII characters without spaces";
     let text = read_secret_file(path, "HTTP token", EXPECTED_CONTENT)?;
     match text.entries().as_slice() {
@@ -91,7 +91,7 @@ fn read_secret_file(path: &str, what: &str, expected: &str) -> Result<Text, Prob
 }
 
 /// Logs a warning if every user of this host can read a file with a key or a token.
-pub fn warn_if_exposed(path: &str) {
+pub(crate) fn warn_if_exposed(path: &str) {
     if let Some(warning) = world_readable_warning(path) {
         tracing::warn!(target: "agent", "{warning}");
     }
@@ -104,7 +104,7 @@ pub use super::world_readable::world_readable_warning;
 pub use super::permissions::world_readable_warning;
 
 /// Advice about a keyring file that cannot be loaded, if there is any.
-pub fn keyring_file_advice(path: &str) -> Option<String> {
+pub(crate) fn keyring_file_advice(path: &str) -> Option<String> {
     if path.is_empty() {
         return None;
     }

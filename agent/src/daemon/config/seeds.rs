@@ -19,7 +19,7 @@ pub fn warnings(options: &Options) -> Vec<String> {
 
 /// Explains how to write `seed`, if it is only a port, a comma-separated list or a Consul cloud auto-join string.
 /// `flag` is what precedes each address on the command line.
-pub fn syntax_hint(seed: &str, flag: &str) -> Option<String> {
+pub(crate) fn syntax_hint(seed: &str, flag: &str) -> Option<String> {
     if seed.starts_with("exec=") {
         return None;
     }

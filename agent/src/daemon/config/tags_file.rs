@@ -16,7 +16,7 @@ use crate::go;
 use crate::unreadable;
 
 /// Reads a tags file. `None` if the file does not exist.
-pub fn read_tags(path: &str) -> Result<Option<Tags>, Problem> {
+pub(crate) fn read_tags(path: &str) -> Result<Option<Tags>, Problem> {
     let Some(content) = read_tags_text(path)? else {
         return Ok(None);
     };
@@ -27,7 +27,7 @@ pub fn read_tags(path: &str) -> Result<Option<Tags>, Problem> {
 }
 
 /// Explains how to fix an invalid tags file. Serf's error names neither the file nor the tag.
-pub fn tags_file_advice(path: &str) -> Option<String> {
+pub(crate) fn tags_file_advice(path: &str) -> Option<String> {
     let text = read_tags_text(path).ok()??;
     let source = JsonSource {
         path,
@@ -56,7 +56,7 @@ pub fn tags_file_advice(path: &str) -> Option<String> {
 }
 
 /// A warning if a tags file has a legacy character encoding.
-pub fn tags_encoding_warning(path: &str) -> Option<String> {
+pub(crate) fn tags_encoding_warning(path: &str) -> Option<String> {
     let damage = read_tags_text(path).ok()??.damage()?;
     Some(format!(
         "Tags file {path}: {damage}; until then, the file is not updated"
@@ -99,7 +99,7 @@ fn decode_tags(text: &Text) -> Result<Tags, Problem> {
 
 /// Replaces the tags file atomically. Fails if the new tags contain characters that could not be decoded
 /// from the old file, because that file has the only intact copy.
-pub fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
+pub(crate) fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
     let failed = |error: &io::Error| {
         let reason = go::open_error(path, error);
         Problem::from(format!(

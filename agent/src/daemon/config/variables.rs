@@ -3,13 +3,13 @@
 use std::ffi::OsStr;
 
 /// The value of an environment variable, if it is set.
-pub fn env_var(name: &str) -> Option<String> {
+pub(crate) fn env_var(name: &str) -> Option<String> {
     std::env::var_os(name).map(|value| lossy_env_value(&value))
 }
 
 /// Converts the value of an environment variable, replacing invalid UTF-8. If such a variable were ignored
 /// instead, an agent with a corrupt key would run without encryption.
-pub fn lossy_env_value(value: &OsStr) -> String {
+pub(crate) fn lossy_env_value(value: &OsStr) -> String {
     value.to_string_lossy().into_owned()
 }
 

@@ -59,7 +59,7 @@ pub(super) fn notify(notification: Notification<'_>) {
 /// The function to call when the agent is ready: after its start and after each reload. The code for the Windows
 /// service sets it, to notify its manager.
 #[cfg(not(unix))]
-pub static ON_READY: std::sync::OnceLock<Box<dyn Fn() + Send + Sync>> = std::sync::OnceLock::new();
+pub(crate) static ON_READY: std::sync::OnceLock<Box<dyn Fn() + Send + Sync>> = std::sync::OnceLock::new();
 
 /// Calls [`ON_READY`] if the agent is ready. Other notifications are dropped, because this system has no such service
 /// manager.

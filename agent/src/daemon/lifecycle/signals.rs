@@ -66,7 +66,7 @@ impl Signals {
     }
 
     /// Waits for SIGINT or SIGTERM, and calls `request_reload` for each SIGHUP meanwhile.
-    pub async fn wait_for_stop(&mut self, request_reload: impl Fn()) {
+    pub(crate) async fn wait_for_stop(&mut self, request_reload: impl Fn()) {
         while self.next().await == Signal::Hangup {
             request_reload();
         }

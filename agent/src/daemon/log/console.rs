@@ -31,7 +31,7 @@ use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{self, Offered};
 
 /// The number of recent lines, of all levels, that are kept for new `fyrd monitor` clients.
-pub const BACKLOG_LINES: usize = 512;
+pub(crate) const BACKLOG_LINES: usize = 512;
 
 /// The maximum size of the text that is queued for standard output. It exceeds what is buffered during
 /// startup, and is small compared with the agent's other memory.
@@ -123,7 +123,7 @@ impl Console {
     }
 
     /// Sets the format of the lines.
-    pub fn set_format(&self, setting: LogFormat) {
+    pub(crate) fn set_format(&self, setting: LogFormat) {
         let mut state = self.lock();
         state.format = state.format.with_configured_format(setting);
     }
@@ -138,7 +138,7 @@ impl Console {
     }
 
     /// Reopens the log file, if there is one.
-    pub fn reopen_file(&self) {
+    pub(crate) fn reopen_file(&self) {
         let state = self.lock();
         if let Some((reopen, index)) = &state.log_file_reopener {
             reopen.request();
@@ -167,12 +167,12 @@ impl Console {
     }
 
     /// Adds an output for log lines, such as syslog.
-    pub fn add_sink(&self, sink: Sink) {
+    pub(crate) fn add_sink(&self, sink: Sink) {
         self.lock().sinks.push(sink);
     }
 
     /// True if log lines also go to other outputs than the console.
-    pub fn has_sinks(&self) -> bool {
+    pub(crate) fn has_sinks(&self) -> bool {
         !self.lock().sinks.is_empty()
     }
 
@@ -198,7 +198,7 @@ impl Console {
     }
 
     /// Prints a headline: `==> text`.
-    pub fn headline(&self, text: &str) {
+    pub(crate) fn headline(&self, text: &str) {
         self.lock().print(Level::Info, "==> ", text);
     }
 
@@ -219,7 +219,7 @@ impl Console {
 
     /// True if the output goes to a terminal or the journal, where people read it. A pipe or a file may be
     /// parsed by programs that expect Serf's exact output.
-    pub fn is_read_by_humans(&self) -> bool {
+    pub(crate) fn is_read_by_humans(&self) -> bool {
         let state = self.lock();
         state.is_terminal || matches!(state.format, LogFormat::Journal | LogFormat::JsonInJournal)
     }
@@ -232,18 +232,18 @@ impl Console {
     }
 
     /// Prints a line unchanged.
-    pub fn print_plain(&self, text: &str) {
+    pub(crate) fn print_plain(&self, text: &str) {
         self.lock().print(Level::Info, "", text);
     }
 
     /// Sets the lowest level to print.
-    pub fn set_level(&self, level: Level) {
+    pub(crate) fn set_level(&self, level: Level) {
         self.lock().level = level;
     }
 
     /// Prints the lines that were buffered during startup, and stops buffering. Call this once startup has
     /// succeeded.
-    pub fn flush_startup_buffer(&self) {
+    pub(crate) fn flush_startup_buffer(&self) {
         let mut state = self.lock();
         for line in state.startup_buffer.take().into_iter().flatten() {
             state.print_line(&line);
@@ -252,13 +252,13 @@ impl Console {
 
     /// Notified when the rate limit suppresses a line. Then call [`Console::log_suppression_summaries`] until
     /// it returns false.
-    pub fn suppression_notify(&self) -> Arc<Notify> {
+    pub(crate) fn suppression_notify(&self) -> Arc<Notify> {
         Arc::clone(&self.lock().suppression_notify)
     }
 
     /// Logs a summary of the suppressed lines for each rate limit window that has ended. Returns true if
     /// other windows still have suppressed lines.
-    pub fn log_suppression_summaries(&self) -> bool {
+    pub(crate) fn log_suppression_summaries(&self) -> bool {
         let (summaries, more) = {
             let mut state = self.lock();
             (
@@ -291,7 +291,7 @@ impl Console {
     }
 
     /// Sends the log of the whole process to this console. Only the first call has an effect.
-    pub fn install_as_global_logger(&self) {
+    pub(crate) fn install_as_global_logger(&self) {
         let subscriber = tracing_subscriber::registry().with(LogLayer {
             console: self.clone(),
         });
@@ -399,7 +399,7 @@ fn dropped_records_warning(lost: u64) -> LogLine {
 }
 
 /// Formats a message for standard output. If journald reads the output, each line begins with the level.
-pub fn format_for_stdout(level: Level, text: &str) -> String {
+pub(crate) fn format_for_stdout(level: Level, text: &str) -> String {
     let form = raw_stdout().map_or(LogFormat::Text, |out| form::detect_format(&out));
     form.format_status_line(level, "", text).unwrap_or_default()
 }

@@ -20,7 +20,7 @@ const TEXT_MAX: usize = 31_000;
 
 /// Registers the event source, which requires administrator permissions. Without it, the Event Viewer
 /// complains that the entries have no description.
-pub fn register() -> SysResult<()> {
+pub(crate) fn register() -> SysResult<()> {
     let key = format!("{SOURCES_REGISTRY_KEY}\\{SOURCE}");
     let values = [
         (
@@ -37,7 +37,7 @@ pub fn register() -> SysResult<()> {
 }
 
 /// Removes the source from the registry.
-pub fn deregister() -> SysResult<()> {
+pub(crate) fn deregister() -> SysResult<()> {
     HKEY::LOCAL_MACHINE.RegDeleteKey(&format!("{SOURCES_REGISTRY_KEY}\\{SOURCE}"))
 }
 

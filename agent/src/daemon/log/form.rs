@@ -31,7 +31,7 @@ impl LogFormat {
     }
 
     /// Combines the format that was detected for the output with the user's `log_format`.
-    pub fn with_configured_format(self, setting: LogFormat) -> LogFormat {
+    pub(crate) fn with_configured_format(self, setting: LogFormat) -> LogFormat {
         match (self, setting) {
             (form, LogFormat::Text) => form,
             (LogFormat::Journal | LogFormat::JsonInJournal, LogFormat::Json) => LogFormat::JsonInJournal,
@@ -40,7 +40,7 @@ impl LogFormat {
     }
 
     /// Formats a log line, without a line break.
-    pub fn format_line(self, line: &LogLine) -> String {
+    pub(crate) fn format_line(self, line: &LogLine) -> String {
         match self {
             LogFormat::Text => format!("    {}", line.text),
             LogFormat::Journal => prefix_syslog_priority(line.level, line.message()),
@@ -56,7 +56,7 @@ impl LogFormat {
 
     /// Formats a status line, such as `==> text`, as opposed to a log line. Returns `None` for an empty line
     /// in the formats for JSON and journald.
-    pub fn format_status_line(self, level: Level, prefix: &str, text: &str) -> Option<String> {
+    pub(crate) fn format_status_line(self, level: Level, prefix: &str, text: &str) -> Option<String> {
         match self {
             LogFormat::Text => Some(format!("{prefix}{text}")),
             _ if text.trim().is_empty() => None,
@@ -116,7 +116,7 @@ pub fn detect_format(out: &std::fs::File) -> LogFormat {
 
 /// Always the plain format, because this system has no journald.
 #[cfg(not(unix))]
-pub fn detect_format(_: &std::io::Stdout) -> LogFormat {
+pub(crate) fn detect_format(_: &std::io::Stdout) -> LogFormat {
     LogFormat::Text
 }
 

@@ -11,7 +11,7 @@
 
 pub mod console;
 #[cfg(windows)]
-pub mod event_log;
+pub(crate) mod event_log;
 pub(super) mod file;
 pub(super) mod form;
 mod line;

@@ -35,7 +35,7 @@ use fyrd_runtime::problem::Problem;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The environment variable with the agent's PID. systemd sets it for the commands of `ExecReload=`.
-pub const MAIN_PID_VARIABLE: &str = "MAINPID";
+pub(crate) const MAIN_PID_VARIABLE: &str = "MAINPID";
 
 /// Checks the options from the files at `paths`, from the environment, and from `flags`.
 pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Options) -> Findings {

@@ -73,22 +73,22 @@ impl Metrics {
 
     /// Counts an RPC command. There may be a hundred thousand in a second, so this only increments a number
     /// until the next [`fetch`].
-    pub fn count_rpc_command(&self) {
+    pub(crate) fn count_rpc_command(&self) {
         self.0.borrow_mut().rpc_command_count += 1;
     }
 
     /// Adds to a counter. `by` holds the number of increments and their sum.
-    pub fn add_to_counter(&self, name: &str, by: &Tally) {
+    pub(crate) fn add_to_counter(&self, name: &str, by: &Tally) {
         self.record(MetricKind::Counter, name, by);
     }
 
     /// Adds measurements to a sample.
-    pub fn add_samples(&self, name: &str, measured: &Tally) {
+    pub(crate) fn add_samples(&self, name: &str, measured: &Tally) {
         self.record(MetricKind::Sample, name, measured);
     }
 
     /// Sets a gauge.
-    pub fn set_gauge(&self, name: &str, value: f64) {
+    pub(crate) fn set_gauge(&self, name: &str, value: f64) {
         self.record(MetricKind::Gauge, name, &Tally::of(value));
     }
 

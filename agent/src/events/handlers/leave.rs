@@ -90,7 +90,7 @@ impl Handlers {
 
     /// Waits until a leave begins. The event loop must then deliver the user events that it holds for
     /// coalescing, and call [`Handlers::confirm_coalescing_flushed`].
-    pub async fn wait_for_flush_request(&self) {
+    pub(crate) async fn wait_for_flush_request(&self) {
         self.shared
             .leave
             .wait_for_phase(Phase::FlushingCoalescedEvents)
@@ -99,13 +99,13 @@ impl Handlers {
 
     /// Records that the event loop has delivered the user events that it held, so all once jobs are now
     /// queued.
-    pub fn confirm_coalescing_flushed(&self) {
+    pub(crate) fn confirm_coalescing_flushed(&self) {
         self.shared.leave.phase.send_replace(Phase::RunningJobs);
     }
 
     /// Waits, with a timeout, until this host's once jobs have finished and the leave may be announced. A
     /// host without jobs does not wait.
-    pub async fn wait_for_once_jobs(&self) {
+    pub(crate) async fn wait_for_once_jobs(&self) {
         let leave = &self.shared.leave;
         let finished = async {
             leave.wait_for_phase(Phase::RunningJobs).await;

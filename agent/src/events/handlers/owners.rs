@@ -52,7 +52,7 @@ type UnassignedJob = (Job, Option<Arc<str>>);
 impl Handlers {
     /// True if once jobs are deferred until this host can trust its member list. Call
     /// [`Handlers::reassign_jobs`] regularly meanwhile.
-    pub fn has_deferred_jobs(&self) -> bool {
+    pub(crate) fn has_deferred_jobs(&self) -> bool {
         let active = self.active.borrow();
         active
             .iter()
@@ -61,7 +61,7 @@ impl Handlers {
 
     /// Reassigns the recent once jobs of these members, if they own any. Call this as soon as they have
     /// failed or left.
-    pub async fn take_over_jobs_of(&self, members: &[Arc<Member>]) {
+    pub(crate) async fn take_over_jobs_of(&self, members: &[Arc<Member>]) {
         let is_affected = |handler: &Rc<Handler>| {
             let standby = &handler.unqueued_jobs.borrow().standby;
             members.iter().any(|member| standby.has_jobs_of(&member.name))
@@ -72,7 +72,7 @@ impl Handlers {
     }
 
     /// Refreshes the member list, and finds owners for the jobs of failed members and for deferred jobs.
-    pub async fn reassign_jobs(&self) {
+    pub(crate) async fn reassign_jobs(&self) {
         self.refresh_view_and_reassign(|_| ()).await;
     }
 

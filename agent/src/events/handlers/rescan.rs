@@ -20,7 +20,11 @@ const DIRECTORY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 impl Handlers {
     /// Applies the scan at the agent's start. Fails if another program holds a handler, because a start without
     /// that handler would drop its stored runs.
-    pub fn load_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) -> Result<(), Problem> {
+    pub(crate) fn load_directory(
+        &self,
+        path: &Path,
+        read: io::Result<HandlerDirectory>,
+    ) -> Result<(), Problem> {
         let held = match &read {
             Ok(found) => {
                 let held = found.ignored.iter().find(|file| file.cause == Cause::Held);
@@ -42,7 +46,7 @@ impl Handlers {
     }
 
     /// Rescans the handler directory at once and then at intervals, and applies its changes.
-    pub async fn watch_directory(self: Rc<Self>, directory: PathBuf) {
+    pub(crate) async fn watch_directory(self: Rc<Self>, directory: PathBuf) {
         let mut skipped_scans = 0;
         let mut headers = HeaderCache::default();
         loop {
@@ -76,7 +80,7 @@ impl Handlers {
 
     /// Replaces the handlers from the handler directory, which run after those from the configuration. If the
     /// directory or a file could not be read, its old handlers stay.
-    pub fn apply_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) {
+    pub(crate) fn apply_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) {
         let previous = self.specs(|spec| spec.file.is_some());
         let (handlers, ignored) = match read {
             Ok(HandlerDirectory {

@@ -108,7 +108,7 @@ fn was_killed(run: &Run) -> bool {
 impl Handlers {
     /// Stores runs in this snapshot from now on. Returns the runs that it already has, for
     /// [`Handlers::resume`].
-    pub fn attach_snapshot(&self, watch: &Watch) -> Vec<(RunId, Arc<Run>)> {
+    pub(crate) fn attach_snapshot(&self, watch: &Watch) -> Vec<(RunId, Arc<Run>)> {
         let stored = self.shared.run_store.get_or_init(|| RunStore {
             backlog: watch.backlog(),
             snapshot_status: watch.clone(),
@@ -119,7 +119,7 @@ impl Handlers {
     /// Stores a run in the snapshot for each handler that matches this user event. A `once` handler gets one
     /// only if this host is or may be its owner now, because after a restart the agent cannot tell who the
     /// owner was.
-    pub async fn reserve_runs(&self, event: &Arc<Event>) -> ReservedRuns {
+    pub(crate) async fn reserve_runs(&self, event: &Arc<Event>) -> ReservedRuns {
         let shared = &self.shared;
         let is_reassigned = self.has_once_handler_for(event) && self.reassign_jobs_on_arrival(event).await;
         let with_stage = |(handler, _): (Rc<Handler>, _)| {
@@ -146,7 +146,7 @@ impl Handlers {
     }
 
     /// Removes the reserved runs of an event from the snapshot, because a newer event supersedes it.
-    pub fn cancel_reserved_runs(&self, reserved: ReservedRuns) {
+    pub(crate) fn cancel_reserved_runs(&self, reserved: ReservedRuns) {
         for (_, id) in reserved.0 {
             self.shared.remove_stored_run(id, Removal::Superseded);
         }
@@ -154,7 +154,7 @@ impl Handlers {
 
     /// Begins the shutdown. Returns true if the stored runs that have not started are postponed until the
     /// restart.
-    pub fn begin_shutdown(&self) -> bool {
+    pub(crate) fn begin_shutdown(&self) -> bool {
         let is_snapshot_working = self.shared.is_snapshot_writable();
         self.shared.update_schedule(|schedule| {
             schedule.begin_shutdown(is_snapshot_working);

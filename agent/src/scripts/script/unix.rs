@@ -145,7 +145,7 @@ impl Child {
     /// Waits until the process has exited. On systems other than Linux, that reaps the process. Its group
     /// then gets no more signals, so processes that the script has left behind keep running.
     #[cfg(not(target_os = "linux"))]
-    pub async fn wait_without_reaping(&mut self) {
+    pub(crate) async fn wait_without_reaping(&mut self) {
         let _ = self.process.wait().await;
     }
 

@@ -22,7 +22,7 @@ const PIPE_CAPACITY: usize = 4000;
 
 /// Creates a pipe that contains the whole input and whose write end is closed. Fails if the input does not
 /// fit.
-pub fn filled_pipe(input: &[u8]) -> io::Result<io::PipeReader> {
+pub(crate) fn filled_pipe(input: &[u8]) -> io::Result<io::PipeReader> {
     if input.len() > PIPE_CAPACITY {
         return Err(io::ErrorKind::WouldBlock.into());
     }
@@ -88,7 +88,7 @@ impl Output {
 /// exclusively. cmd would then skip the script, and may still report success.
 ///
 /// Fails only if another program keeps holding the file. Other errors are left to cmd, which also searches the PATH.
-pub async fn open_batch_file(line: &str) -> io::Result<Option<File>> {
+pub(crate) async fn open_batch_file(line: &str) -> io::Result<Option<File>> {
     let path = PathBuf::from(split(line).map_or("", |(program, _)| program));
     let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
     if extension != "cmd" && extension != "bat" {
@@ -143,7 +143,7 @@ impl Child {
     }
 
     /// Makes dropping this value kill all processes of the job object, for example when the agent exits.
-    pub fn kill_on_drop(&mut self) {
+    pub(crate) fn kill_on_drop(&mut self) {
         self.kills_on_drop = true;
     }
 
@@ -151,7 +151,7 @@ impl Child {
         self.process.id()
     }
 
-    pub fn take_stdin(&mut self) -> Option<ChildStdin> {
+    pub(crate) fn take_stdin(&mut self) -> Option<ChildStdin> {
         self.process.stdin().take()
     }
 
@@ -161,13 +161,13 @@ impl Child {
     }
 
     /// Waits until the process has exited. [`Child::wait`] then returns its exit status.
-    pub async fn wait_without_reaping(&mut self) {
+    pub(crate) async fn wait_without_reaping(&mut self) {
         let _ = self.wait().await;
     }
 
     /// Kills the script's processes at once, because Windows has no equivalent of SIGTERM that most programs
     /// understand.
-    pub fn terminate(&mut self) {
+    pub(crate) fn terminate(&mut self) {
         self.kill();
     }
 
@@ -187,18 +187,18 @@ impl Drop for Child {
 }
 
 /// Always 0, because on Windows every process ends with an exit code.
-pub fn signal_of(_: ExitStatus) -> i32 {
+pub(crate) fn signal_of(_: ExitStatus) -> i32 {
     0
 }
 
-pub fn signal_name(number: i32) -> String {
+pub(crate) fn signal_name(number: i32) -> String {
     number.to_string()
 }
 
 /// Decodes a script's output for log lines and error messages. Windows programs write in the console's code
 /// page, or in UTF-8 if they are configured so. A script may run programs of both kinds, so each line is
 /// decoded separately.
-pub fn decode_output(output: &[u8]) -> Cow<'_, str> {
+pub(crate) fn decode_output(output: &[u8]) -> Cow<'_, str> {
     let read = |line| match str::from_utf8(line) {
         Err(error) if error.error_len().is_some() => {
             let text = MultiByteToWideChar(co::CP::OEMCP, co::MBC::NoValue, line);
@@ -215,6 +215,6 @@ pub fn decode_output(output: &[u8]) -> Cow<'_, str> {
 }
 
 /// Converts CR LF to LF, because hosts with other operating systems read the responses to queries.
-pub fn normalize_line_endings(output: Vec<u8>) -> Vec<u8> {
+pub(crate) fn normalize_line_endings(output: Vec<u8>) -> Vec<u8> {
     crate::scripts::script::unix_line_ends(output)
 }

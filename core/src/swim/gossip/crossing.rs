@@ -111,14 +111,14 @@ impl Crossing {
     }
 
     /// Returns true if this member is at another site, and both sites run their own failure detection.
-    pub fn is_at_remote_site(&self, id: NodeId) -> bool {
+    pub(crate) fn is_at_remote_site(&self, id: NodeId) -> bool {
         let is_watched = |small: &Vec<Arc<Hosts>>| !small.iter().any(|hosts| hosts.ids.contains(&id));
         self.remote_hosts.contains(id) && self.small_sites.as_ref().is_some_and(is_watched)
     }
 
     /// Returns true if Serf broadcasts may be piggybacked on a packet to this address. A new message must
     /// first be forwarded to the other sites, because only its first transmission goes there.
-    pub fn may_piggyback(&self, cx: &Context<'_>, to: SocketAddr) -> bool {
+    pub(crate) fn may_piggyback(&self, cx: &Context<'_>, to: SocketAddr) -> bool {
         self.sites.is_empty()
             || (self.is_partitioned || self.own_site.has_address(to)) && !cx.delegate.has_due(FIRST_SEND)
     }
@@ -148,7 +148,7 @@ impl Crossing {
     }
 
     /// Up to `count` random hosts of this node's site that it can reach directly.
-    pub fn pick_at_site(
+    pub(crate) fn pick_at_site(
         &self,
         cx: &mut Context<'_>,
         members: &Members,
@@ -181,7 +181,12 @@ impl Crossing {
     }
 
     /// The next `count` hosts of this node's site on the ring of all members.
-    pub fn ring_at_site(&self, members: &mut Members, relays: &Relays, count: usize) -> Vec<Arc<Facts>> {
+    pub(crate) fn ring_at_site(
+        &self,
+        members: &mut Members,
+        relays: &Relays,
+        count: usize,
+    ) -> Vec<Arc<Facts>> {
         members.neighbours(count, |id| {
             !relays.needs_relay(id) && !self.remote_hosts.contains(id)
         })
@@ -189,7 +194,7 @@ impl Crossing {
 
     /// Makes the first transmission of each new Serf broadcast: to this node's ring neighbour in its site,
     /// and to the other sites that get it from this node. Returns the number of distinct packets.
-    pub fn send_new(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) -> usize {
+    pub(crate) fn send_new(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) -> usize {
         if self.sites.is_empty() || !cx.delegate.has_due(FIRST_SEND) {
             return 0;
         }

@@ -48,7 +48,7 @@ impl PacketBuilder {
 
     /// Raises the capacity to `room` bytes of messages, because the packet will be compressed. Each single
     /// message must still fit into an uncompressed packet.
-    pub fn with_room(self, room: usize) -> Self {
+    pub(crate) fn with_room(self, room: usize) -> Self {
         PacketBuilder {
             room: room.max(self.budget),
             ..self
@@ -81,7 +81,7 @@ impl PacketBuilder {
     }
 
     /// The number of packets that the messages would fill without compression, roughly.
-    pub fn worth(&self) -> usize {
+    pub(crate) fn worth(&self) -> usize {
         self.used().div_ceil(self.budget.max(1))
     }
 
@@ -91,7 +91,7 @@ impl PacketBuilder {
     }
 
     /// Adds a message without checking its size, such as the ping or ack for which the packet is built.
-    pub fn push_base(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn push_base(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let start = self.bytes.len();
         write(&mut self.bytes);
         self.lengths

@@ -109,7 +109,7 @@ impl MessageSelection {
     };
 
     /// Returns true if this selection allows any transmission.
-    pub fn sends_any(self) -> bool {
+    pub(crate) fn sends_any(self) -> bool {
         self.sends(u32::MAX) > 0
     }
 
@@ -251,7 +251,7 @@ impl GossipQueue {
     }
 
     /// The number of sends that are left for all waiting messages, if each is sent `limit` times.
-    pub fn sends_left(&self, limit: u32) -> usize {
+    pub(crate) fn sends_left(&self, limit: u32) -> usize {
         let of_group =
             |(rank, run): (&Rank, &RankGroup)| run.len() * limit.saturating_sub(rank.transmits()) as usize;
         self.order.iter().map(of_group).sum()
@@ -370,7 +370,7 @@ impl GossipQueue {
     }
 
     /// Returns true if `selection` includes a queued message.
-    pub fn has_due(&self, selection: MessageSelection, limit: u32) -> bool {
+    pub(crate) fn has_due(&self, selection: MessageSelection, limit: u32) -> bool {
         let first = self.order.first_key_value();
         first.is_some_and(|(rank, _)| rank.transmits() < selection.sends(limit))
     }
@@ -430,7 +430,7 @@ impl GossipQueue {
     }
 
     /// Like [`GossipQueue::spare`], for the message with this handle, if it is still queued.
-    pub fn spare_at(&mut self, handle: &mut QueueHandle, limit: impl FnOnce() -> u32, least: usize) {
+    pub(crate) fn spare_at(&mut self, handle: &mut QueueHandle, limit: impl FnOnce() -> u32, least: usize) {
         if handle.number.is_some()
             && !self.skip_sends_if(handle.slot, limit(), least, |item| handle.refers_to(item))
         {
@@ -507,7 +507,7 @@ impl GossipQueue {
     }
 
     /// Returns the tokens of the broadcasts whose gossip has finished since the last call.
-    pub fn take_finished(&mut self) -> Vec<Token> {
+    pub(crate) fn take_finished(&mut self) -> Vec<Token> {
         std::mem::take(&mut self.finished)
     }
 
@@ -646,7 +646,7 @@ impl GossipQueue {
 }
 
 /// The default minimum number of transmissions of a membership update, even if other members send duplicates.
-pub const LEAST: usize = 4;
+pub(crate) const LEAST: usize = 4;
 
 /// The number of a message's `limit` transmissions that each duplicate from another member saves; none if
 /// `least` is 0.

@@ -70,14 +70,14 @@ impl Relays {
     }
 
     /// Records that the target of a probe has not answered the direct ping in time.
-    pub fn note_silence(&mut self, target: NodeId) {
+    pub(crate) fn note_silence(&mut self, target: NodeId) {
         self.silent.insert(target);
     }
 
     /// Records the answer to a probe, and returns its path if that is known. `from` is the source of the ack:
     /// the target, or one of the `asked` members. If the target has also answered over TCP
     /// (`has_stream_ack`), packets were merely lost, and the network is not partitioned.
-    pub fn note_answer(
+    pub(crate) fn note_answer(
         &mut self,
         members: &Members,
         (target, facts): (NodeId, &Facts),
@@ -118,7 +118,7 @@ impl Relays {
 
     /// Routes these hosts through `relay`, which has reached one of them, because the direct link to them is
     /// down.
-    pub fn note_dead_link(&mut self, hosts: impl Iterator<Item = NodeId>, relay: NodeId) {
+    pub(crate) fn note_dead_link(&mut self, hosts: impl Iterator<Item = NodeId>, relay: NodeId) {
         for host in hosts.filter(|&host| host != relay) {
             self.reached_by.insert(host, relay);
             self.direct.remove(host);
@@ -126,7 +126,7 @@ impl Relays {
     }
 
     /// Stops routing these hosts through a relay, because the direct link to them works again.
-    pub fn note_restored_link(&mut self, hosts: impl Iterator<Item = NodeId>) {
+    pub(crate) fn note_restored_link(&mut self, hosts: impl Iterator<Item = NodeId>) {
         for host in hosts {
             self.reached_by.remove(&host);
             self.silent.remove(host);
@@ -136,12 +136,12 @@ impl Relays {
 
     /// Returns true if this node reaches a member only through other members. A single lost packet does not count,
     /// unless the network is partitioned.
-    pub fn needs_relay(&self, id: NodeId) -> bool {
+    pub(crate) fn needs_relay(&self, id: NodeId) -> bool {
         self.reached_by.contains_key(&id) && !self.direct.contains(id)
     }
 
     /// The member through which this node reaches the other part of a partitioned network.
-    pub fn partition_relay(&self, members: &Members) -> Option<Arc<Facts>> {
+    pub(crate) fn partition_relay(&self, members: &Members) -> Option<Arc<Facts>> {
         if !self.is_partitioned {
             return None;
         }
@@ -150,7 +150,7 @@ impl Relays {
 
     /// The member that can relay messages to `id`, if this node may not reach `id` directly. For a member
     /// that was not probed yet, this is [`Relays::partition_relay`].
-    pub fn relay_for(&self, members: &Members, id: NodeId) -> Option<Arc<Facts>> {
+    pub(crate) fn relay_for(&self, members: &Members, id: NodeId) -> Option<Arc<Facts>> {
         match self.reached_by.get(&id) {
             Some(&relay) => facts_if_alive(members, relay),
             None if self.direct.contains(id) || id == members.me() => None,
@@ -161,7 +161,7 @@ impl Relays {
     }
 
     /// Removes the members that are no longer listed, because their ids are reused.
-    pub fn forget_unlisted(&mut self, members: &Members) {
+    pub(crate) fn forget_unlisted(&mut self, members: &Members) {
         let is_listed = |id: &NodeId| members.get(*id).is_some();
         self.reached_by.retain(|target, _| is_listed(target));
         for ids in [&mut self.direct, &mut self.silent] {

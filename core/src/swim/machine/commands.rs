@@ -42,7 +42,7 @@ impl Swim {
 
     /// Announces new metadata of this node. `token` is reported by `Swim::take_finished_broadcasts` when the
     /// broadcast has ended.
-    pub fn set_meta(&mut self, cx: &mut Context<'_>, meta: Vec<u8>, token: Token) {
+    pub(crate) fn set_meta(&mut self, cx: &mut Context<'_>, meta: Vec<u8>, token: Token) {
         self.detector
             .announce(cx, Some(token), |facts| facts.meta = meta.into());
         self.path.note_own_tags(cx, &mut self.detector);

@@ -42,7 +42,7 @@ impl Swim {
 
     /// Announces the address that is now in the configuration, after a move, and releases the joins that have
     /// waited for it.
-    pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>) {
+    pub(crate) fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>) {
         let old_addr = self.own_record().map(|me| me.facts.socket());
         let old_addr_answers =
             old_addr.is_some_and(|old_addr| self.path.address_selector.is_own_socket(old_addr));
@@ -72,7 +72,7 @@ impl Swim {
     }
 
     /// Like [`Swim::gateway`], for a caller that opens the gateway or passes packets through it.
-    pub fn gateway_mut(&mut self) -> &mut Gateway {
+    pub(crate) fn gateway_mut(&mut self) -> &mut Gateway {
         &mut self.path.gateway
     }
 

@@ -16,7 +16,7 @@ impl Swim {
     }
 
     /// The record of this node itself.
-    pub fn own_record(&self) -> Option<&Record> {
+    pub(crate) fn own_record(&self) -> Option<&Record> {
         self.members().own()
     }
 
@@ -26,7 +26,7 @@ impl Swim {
     }
 
     /// Returns true if another node is listed as alive or suspect.
-    pub fn has_peers(&self) -> bool {
+    pub(crate) fn has_peers(&self) -> bool {
         self.members().has_others()
     }
 

@@ -52,17 +52,17 @@ pub struct Facts {
 
 impl Facts {
     /// The highest memberlist protocol that the node understands.
-    pub fn pmax(&self) -> u8 {
+    pub(crate) fn pmax(&self) -> u8 {
         self.vsn[1]
     }
 
     /// Returns true if the node answers a ping over a stream.
-    pub fn takes_stream_pings(&self) -> bool {
+    pub(crate) fn takes_stream_pings(&self) -> bool {
         self.pmax() >= PMAX_STREAM_PING
     }
 
     /// Returns true if the node understands a checksum.
-    pub fn takes_crc(&self) -> bool {
+    pub(crate) fn takes_crc(&self) -> bool {
         self.pmax() >= PMAX_CRC
     }
 
@@ -160,13 +160,13 @@ pub struct Record {
 
 /// Returns true if an alive message may raise a node from the incarnation `current` to `claimed`. Near
 /// `u32::MAX`, the node could not refute any more, so one forged message would block its name permanently.
-pub fn may_claim(current: u32, claimed: u32) -> bool {
+pub(crate) fn may_claim(current: u32, claimed: u32) -> bool {
     claimed < u32::MAX && claimed <= current.max(MAX_INCARNATION).saturating_add(MAX_INCARNATION_STEP)
 }
 
 /// Returns true if a suspect or dead message may have this incarnation. The accused node must still be able
 /// to refute it.
-pub fn may_accuse(current: u32, claimed: u32) -> bool {
+pub(crate) fn may_accuse(current: u32, claimed: u32) -> bool {
     claimed <= current.max(MAX_INCARNATION)
 }
 
@@ -333,7 +333,7 @@ impl Members {
 
     /// All other members on the ring, in order, starting after `id`. The first slice goes up to the end of
     /// the ring, and the second continues from its start.
-    pub fn ring_from(&mut self, id: NodeId) -> [&[(Place, NodeId)]; 2] {
+    pub(crate) fn ring_from(&mut self, id: NodeId) -> [&[(Place, NodeId)]; 2] {
         self.apply_changes();
         let here = (self.place(id), id);
         let (before, behind) = self
@@ -541,7 +541,7 @@ impl Members {
     /// Restores, at the start, the members that were dead or had left when this node last stopped. For those
     /// that have been gone for longer than `keep`, only the incarnation is remembered, so that old messages
     /// cannot revive them.
-    pub fn list_gone(&mut self, gone: Vec<Record>, keep: Duration, now: Time) {
+    pub(crate) fn list_gone(&mut self, gone: Vec<Record>, keep: Duration, now: Time) {
         for record in gone {
             self.forgotten.note(&record.facts.name, record.incarnation);
             let is_recent = now.since(record.changed) <= keep;
@@ -553,7 +553,7 @@ impl Members {
     }
 
     /// Removes the members that have been gone for longer than `keep`. Call this after each round of probes.
-    pub fn drop_gone(&mut self, keep: Duration, now: Time) {
+    pub(crate) fn drop_gone(&mut self, keep: Duration, now: Time) {
         let me = self.own().map(|own| Arc::clone(&own.facts.name));
         let mut forgotten = std::mem::take(&mut self.forgotten);
         self.retain(|record| {
@@ -570,7 +570,7 @@ impl Members {
 
     /// Returns true if `incarnation` is higher than the last one of a member that was removed from the list,
     /// which shows that it has restarted. Returns false for an unknown name.
-    pub fn is_restarted(&self, name: &str, incarnation: u32) -> bool {
+    pub(crate) fn is_restarted(&self, name: &str, incarnation: u32) -> bool {
         self.forgotten.is_restarted(name, incarnation)
     }
 
@@ -590,7 +590,7 @@ impl Members {
     }
 
     /// The probe order, to be shuffled.
-    pub fn order_mut(&mut self) -> &mut [NodeId] {
+    pub(crate) fn order_mut(&mut self) -> &mut [NodeId] {
         Arc::make_mut(&mut self.order).as_mut_slice()
     }
 }

@@ -13,7 +13,7 @@ pub struct NodeVersions<'a> {
 }
 
 /// Returns true if two nodes can be in one cluster: each must speak versions that the other understands.
-pub fn understand(a: &[u8; 6], b: &[u8; 6]) -> bool {
+pub(crate) fn understand(a: &[u8; 6], b: &[u8; 6]) -> bool {
     let speaks = |a: &[u8; 6], b: &[u8; 6]| (b[0]..=b[1]).contains(&a[2]) && (b[3]..=b[4]).contains(&a[5]);
     // Version 0 of memberlist's protocol means that the node has not announced one.
     b[0] != 0 && speaks(a, b) && speaks(b, a)

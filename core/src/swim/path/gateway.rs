@@ -164,7 +164,7 @@ impl Gateway {
 
     /// With `is_shutting_down` true, tells the guests to fail over, because this gateway is shutting down. Guests
     /// that know no other gateway stay. With `is_shutting_down` false, returns to normal service.
-    pub fn send_away(&mut self, cx: &mut Context<'_>, is_shutting_down: bool) {
+    pub(crate) fn send_away(&mut self, cx: &mut Context<'_>, is_shutting_down: bool) {
         if std::mem::replace(&mut self.is_shutting_down, is_shutting_down) || !is_shutting_down {
             return;
         }
@@ -212,7 +212,7 @@ impl Gateway {
 
     /// Records whether the driver could bind `port`. If not, the allocation is dropped, and the guest gets
     /// another port with its next refresh.
-    pub fn note_opened(&mut self, port: u16, result: Result<(), String>) {
+    pub(crate) fn note_opened(&mut self, port: u16, result: Result<(), String>) {
         match result {
             Ok(()) => {
                 if let Some(guest) = self.guests.get_mut(&port) {
@@ -243,7 +243,7 @@ impl Gateway {
     /// Returns the port from which to forward a datagram of `len` bytes that the guest at `from` has
     /// tunnelled to another member. `None` if it must be dropped, because there is no such guest or it is
     /// over the rate limit.
-    pub fn pass_from(&mut self, now: Time, from: SocketAddr, len: usize) -> Option<u16> {
+    pub(crate) fn pass_from(&mut self, now: Time, from: SocketAddr, len: usize) -> Option<u16> {
         let rate = self.limits.as_ref()?.rate;
         let mut guests = self.guests.iter_mut();
         let (&port, guest) = guests.find(|(_, guest)| guest.route == Some(from))?;
@@ -256,7 +256,7 @@ impl Gateway {
     }
 
     /// Records that the tunnel from this address has closed. Its guest has no route until its next refresh.
-    pub fn note_ended(&mut self, from: SocketAddr) {
+    pub(crate) fn note_ended(&mut self, from: SocketAddr) {
         let mut guests = self.guests.values_mut();
         if let Some(guest) = guests.find(|guest| guest.route == Some(from)) {
             guest.route = None;
@@ -283,7 +283,7 @@ impl Gateway {
     }
 
     /// Records that a member has left the cluster. If it is a guest, its port can be reused much sooner.
-    pub fn note_left(&mut self, now: Time, name: &str) {
+    pub(crate) fn note_left(&mut self, now: Time, name: &str) {
         let mut guests = self.guests.values_mut();
         if let Some(guest) = guests.find(|guest| *guest.name == *name) {
             guest.left_at = Some(now);
@@ -353,7 +353,7 @@ impl Gateway {
     }
 
     /// Handles a guest's request to create or refresh its allocation, and sends the answer.
-    pub fn handle_visit(
+    pub(crate) fn handle_visit(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
@@ -453,7 +453,7 @@ impl Gateway {
     }
 
     /// Stores the message of a stream that has arrived at a guest's port, and notifies the guest to fetch it.
-    pub fn hold_stream(
+    pub(crate) fn hold_stream(
         &mut self,
         cx: &mut Context<'_>,
         port: u16,
@@ -506,7 +506,7 @@ impl Gateway {
 
     /// Handles the timer of the relayed stream `id`. Drops the stream if it has expired, or else repeats the
     /// notification, which may have been lost, until the guest has fetched the message.
-    pub fn tick_parcel(&mut self, cx: &mut Context<'_>, id: u64) {
+    pub(crate) fn tick_parcel(&mut self, cx: &mut Context<'_>, id: u64) {
         let Some(waiting) = self.relayed_streams.get_mut(&id) else {
             return;
         };
@@ -534,7 +534,7 @@ impl Gateway {
 
     /// Handles a guest's stream about a relayed stream: a fetch if `relayed` has no message, or else the
     /// reply, which is passed on to the original sender.
-    pub fn handle_parcel(&mut self, cx: &mut Context<'_>, stream: StreamId, relayed: &Parcel<'_>) {
+    pub(crate) fn handle_parcel(&mut self, cx: &mut Context<'_>, stream: StreamId, relayed: &Parcel<'_>) {
         let Some(waiting) = self.relayed_streams.get_mut(&relayed.id) else {
             return;
         };
@@ -565,7 +565,7 @@ impl Gateway {
     }
 
     /// Handles a host's request for a dial-back, which is a connectivity check. Only a gateway serves it.
-    pub fn handle_question(
+    pub(crate) fn handle_question(
         &mut self,
         cx: &mut Context<'_>,
         stream: StreamId,
@@ -578,7 +578,7 @@ impl Gateway {
     }
 
     /// The connectivity checks that this gateway runs for other hosts.
-    pub fn dial_backs(&mut self) -> &mut DialBacks {
+    pub(crate) fn dial_backs(&mut self) -> &mut DialBacks {
         &mut self.dial_backs
     }
 

@@ -37,7 +37,7 @@ impl FastTime {
 
     /// Counts a suspect message from the neighbour `from`. Returns true if it is a new confirmation that is
     /// still needed, and so should be gossiped.
-    pub fn accuse(&mut self, from: &str) -> bool {
+    pub(crate) fn accuse(&mut self, from: &str) -> bool {
         let is_new =
             self.accusers.len() < REQUIRED_ACCUSERS && !self.accusers.iter().any(|known| **known == *from);
         if is_new {
@@ -47,13 +47,13 @@ impl FastTime {
     }
 
     /// Notes that the neighbour has not answered this node's own probe.
-    pub fn note_silence(&mut self, seq_no: u32) {
+    pub(crate) fn note_silence(&mut self, seq_no: u32) {
         self.failed_probe = Some(seq_no);
     }
 
     /// Cancels the short timeout after a sign of life. The neighbour is up, so the fault may be in the site's
     /// network.
-    pub fn note_life(&mut self) {
+    pub(crate) fn note_life(&mut self) {
         self.is_cancelled = true;
     }
 
@@ -63,13 +63,13 @@ impl FastTime {
     }
 
     /// Returns true if this node has yet to probe the neighbour itself.
-    pub fn needs_probe(&self) -> bool {
+    pub(crate) fn needs_probe(&self) -> bool {
         self.failed_probe.is_none() && !self.is_cancelled
     }
 
     /// Extends the timeout by a time in which this node could receive nothing. Its start never moves beyond
     /// `now`.
-    pub fn postpone(&mut self, now: Time, by: Duration) {
+    pub(crate) fn postpone(&mut self, now: Time, by: Duration) {
         self.started_at = (self.started_at + by).min(now);
     }
 

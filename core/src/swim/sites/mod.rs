@@ -153,12 +153,12 @@ impl Sites {
 
     /// Returns true if the site's timing applies: it is faster, this node has enough neighbours, and its own
     /// tag looks right.
-    pub fn is_judging(&self) -> bool {
+    pub(crate) fn is_judging(&self) -> bool {
         self.is_site_timing_faster && self.neighbour_count() >= MIN_NEIGHBOURS && !self.is_self_misplaced
     }
 
     /// Returns true if this member is a neighbour that is probed with the site's timing.
-    pub fn is_near(&self, id: NodeId) -> bool {
+    pub(crate) fn is_near(&self, id: NodeId) -> bool {
         self.is_judging() && self.is_in_own_site(id) && !self.outliers.contains(&id)
     }
 
@@ -229,7 +229,7 @@ impl Sites {
     }
 
     /// Records the round-trip time of a direct ping to the member `id`.
-    pub fn note_round_trip(&mut self, members: &Members, id: NodeId, measured: Duration) {
+    pub(crate) fn note_round_trip(&mut self, members: &Members, id: NodeId, measured: Duration) {
         self.links.note_round_trip(id, measured);
         if !self.is_in_own_site(id) {
             return;
@@ -339,7 +339,7 @@ impl Sites {
 
     /// Creates the short suspicion timeout for a neighbour that `accuser` suspects. `None` unless the suspect
     /// is a neighbour, and the accuser is a neighbour or this node.
-    pub fn fast_time(
+    pub(crate) fn fast_time(
         &self,
         cx: &Context<'_>,
         members: &Members,
@@ -358,7 +358,7 @@ impl Sites {
 
     /// Makes sure that the `peers` for an indirect ping of a neighbour include a member of another site. If
     /// the site's network is broken, only a member from outside reaches the neighbour.
-    pub fn ask_outside(
+    pub(crate) fn ask_outside(
         &self,
         cx: &mut Context<'_>,
         members: &Members,

@@ -28,7 +28,7 @@ impl Location {
     }
 
     /// The files that an administrator or the service creates belong to the administrators or to SYSTEM.
-    pub fn has_trusted_owner(&self, _: &Metadata) -> io::Result<bool> {
+    pub(crate) fn has_trusted_owner(&self, _: &Metadata) -> io::Result<bool> {
         Ok(access::is_trusted(&self.path)? || access::have_same_owner(&self.path, parent(&self.path))?)
     }
 }

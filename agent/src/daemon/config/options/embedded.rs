@@ -51,7 +51,7 @@ enum Kind {
 
 impl EmbeddedSetting {
     /// The settings in the values of an option. `source` is the flag or variable that gives them.
-    pub fn in_values(entry: &Entry, source: &str, values: &[impl AsRef<str>]) -> Vec<EmbeddedSetting> {
+    pub(crate) fn in_values(entry: &Entry, source: &str, values: &[impl AsRef<str>]) -> Vec<EmbeddedSetting> {
         let mut found = Vec::new();
         let mut words = Vec::new();
         for value in values.iter().map(AsRef::as_ref) {
@@ -75,13 +75,13 @@ impl EmbeddedSetting {
     }
 
     /// The settings in an argument that is neither a flag nor a flag's value.
-    pub fn in_ignored_argument(argument: &str) -> Vec<EmbeddedSetting> {
+    pub(crate) fn in_ignored_argument(argument: &str) -> Vec<EmbeddedSetting> {
         let words: Vec<Word<'_>> = split_words(argument, false).collect();
         in_words(&Place::IgnoredArgument, &words)
     }
 
     /// The setting, if a tag has the name of a key option. `source` is the flag, variable or file that sets the tag.
-    pub fn in_tag(source: &str, name: &str, value: &str) -> Option<EmbeddedSetting> {
+    pub(crate) fn in_tag(source: &str, name: &str, value: &str) -> Option<EmbeddedSetting> {
         let entry = WATCHED
             .iter()
             .map(|(entry, _)| *entry)
@@ -96,17 +96,17 @@ impl EmbeddedSetting {
     }
 
     /// True if the setting is the name of a tag.
-    pub fn is_tag(&self) -> bool {
+    pub(crate) fn is_tag(&self) -> bool {
         matches!(self.place, Place::Tag(_))
     }
 
     /// True if the setting stands in the path of a config file or directory.
-    pub fn is_in_config_path(&self) -> bool {
+    pub(crate) fn is_in_config_path(&self) -> bool {
         matches!(self.place, Place::ConfigPath(_))
     }
 
     /// The reason not to start, for an agent without a key.
-    pub fn error_without_key(&self) -> Option<String> {
+    pub(crate) fn error_without_key(&self) -> Option<String> {
         matches!(self.kind, Kind::Key | Kind::KeyFile).then(|| {
             format!(
                 "Refusing to run without encryption: {}. {}. {PLAINTEXT_ADVICE}",
@@ -117,7 +117,7 @@ impl EmbeddedSetting {
     }
 
     /// The warning for an agent without a key, if the setting does not prevent its start.
-    pub fn warning_without_key(&self) -> Option<String> {
+    pub(crate) fn warning_without_key(&self) -> Option<String> {
         let consequence = match self.kind {
             Kind::Key | Kind::KeyFile => return None,
             Kind::KeyFileInCommand => "It is passed to the command, and does not encrypt gossip",
@@ -131,7 +131,7 @@ impl EmbeddedSetting {
     }
 
     /// The warning for an agent that has a key, if the setting exposes one.
-    pub fn warning_with_key(&self) -> Option<String> {
+    pub(crate) fn warning_with_key(&self) -> Option<String> {
         (self.kind == Kind::Key).then(|| {
             format!(
                 "Warning: {}. This can expose its key in tags, logs or 'fyrd info'. Remove the setting and restart \

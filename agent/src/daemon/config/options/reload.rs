@@ -16,17 +16,21 @@ impl Options {
 
     /// The keys of the options that differ in `new` but need a restart to change. Remove the secrets from
     /// `self` and `new` first; [`Options::secret_hashes`] detects changes in those.
-    pub fn changes_needing_restart(&self, new: &Options) -> Vec<&'static str> {
+    pub(crate) fn changes_needing_restart(&self, new: &Options) -> Vec<&'static str> {
         self.differing_keys(new, |entry| !entry.is_reloadable)
     }
 
     /// The keys of the reloadable options that differ in `new`.
-    pub fn reloadable_changes(&self, new: &Options) -> Vec<&'static str> {
+    pub(crate) fn reloadable_changes(&self, new: &Options) -> Vec<&'static str> {
         self.differing_keys(new, |entry| entry.is_reloadable)
     }
 
     /// The keys of the options that differ in `new`, among the table rows that `filter` accepts.
-    pub fn differing_keys(&self, new: &Options, filter: impl Fn(&&Entry) -> bool) -> Vec<&'static str> {
+    pub(crate) fn differing_keys(
+        &self,
+        new: &Options,
+        filter: impl Fn(&&Entry) -> bool,
+    ) -> Vec<&'static str> {
         let differs = TABLE.iter().filter(filter).filter(|entry| {
             let mut changed = self.clone();
             let mut new = new.clone();
@@ -37,7 +41,7 @@ impl Options {
     }
 
     /// A hash of each secret. By comparing hashes, a reload sees whether a secret has changed.
-    pub fn secret_hashes(&self, hasher: &impl BuildHasher) -> Vec<(&'static str, u64)> {
+    pub(crate) fn secret_hashes(&self, hasher: &impl BuildHasher) -> Vec<(&'static str, u64)> {
         let mut options = self.clone();
         let secrets = TABLE.iter().filter_map(|entry| match entry.kind {
             OptionKind::Secret(place) => Some((entry.key, hasher.hash_one(place(&mut options).expose()))),
@@ -47,7 +51,7 @@ impl Options {
     }
 
     /// These options without secrets.
-    pub fn without_secrets(mut self) -> Options {
+    pub(crate) fn without_secrets(mut self) -> Options {
         for entry in TABLE {
             if let OptionKind::Secret(place) = entry.kind {
                 take(place(&mut self));
@@ -57,7 +61,7 @@ impl Options {
     }
 
     /// True if a secret option, such as `encrypt_key` or `rpc_auth`, is set.
-    pub fn has_secrets(&self) -> bool {
+    pub(crate) fn has_secrets(&self) -> bool {
         *self != self.clone().without_secrets()
     }
 }

@@ -9,7 +9,7 @@ use fyrd_runtime::problem::Problem;
 
 impl Options {
     /// Checks each option, and returns all errors.
-    pub fn validation_errors(&mut self) -> Vec<Problem> {
+    pub(crate) fn validation_errors(&mut self) -> Vec<Problem> {
         let mut errors = Vec::new();
         for entry in TABLE {
             if let OptionKind::Bytes(place) = entry.kind {
@@ -45,7 +45,7 @@ impl Options {
     }
 
     /// Raises durations that are below their minimum. Calls `on_raised` with the name and new value of each.
-    pub fn raise_durations_to_minimum(&mut self, mut on_raised: impl FnMut(&str, Duration)) {
+    pub(crate) fn raise_durations_to_minimum(&mut self, mut on_raised: impl FnMut(&str, Duration)) {
         for entry in TABLE {
             if let OptionKind::Time(place) = entry.kind
                 && (1..entry.min_duration.as_nanos()).contains(&place(self).as_nanos())
