@@ -49,8 +49,8 @@ use open::OpenQueries;
 const MAX_QUERIES_PER_LTIME: usize = 4096;
 
 /// The error for tag filters that exceed the work limit, which every member enforces.
-const FILTERS_TOO_EXPENSIVE: &str = "the query's tag filters are too expensive: use fewer filters, or smaller repetition \
-    counts";
+const FILTERS_TOO_EXPENSIVE: &str = "the query's tag filters are too expensive: use fewer filters, smaller repetition \
+    counts, or no (?i)";
 
 pub(super) struct Queries {
     pub clock: LamportClock,
@@ -263,7 +263,7 @@ impl Queries {
     /// When the filters exceed the work limit.
     fn filters_match(&mut self, facts: &Facts, filters: &[&[u8]]) -> Result<bool, String> {
         let own = tags::read(&facts.meta);
-        let mut budget = Budget::default();
+        let mut budget = Budget::for_query();
 
         // All filters are compiled, even after a mismatch, so that every node refuses the same queries.
         let mut addressed = true;
@@ -290,7 +290,7 @@ impl Queries {
 
     /// Returns true if `expr` can be used in a tag filter.
     fn is_valid_filter(&mut self, expr: &str) -> bool {
-        self.filters.compile(expr, &mut Budget::default()).is_ok()
+        self.filters.compile(expr, &mut Budget::for_query()).is_ok()
     }
 
     fn deliver(

@@ -4,141 +4,33 @@
 //! on every member of a mixed cluster: `\d`, `\s`, `\w` and `\b` match only ASCII, `\Q..\E` quotes text, and
 //! classes have no nesting and no set operations.
 
-use std::collections::VecDeque;
+mod budget;
+mod steps;
 
 use regex::{Regex, RegexBuilder};
 
-/// The memory in bytes that the compiled expression of a client may take.
+pub use budget::{Budget, Filters, Refusal};
+
+/// The memory in bytes that a compiled expression without a [`Budget`] may take.
 const REGEX_MAX: usize = 1 << 20;
-
-/// The limit for the compiled size of all tag filters of one query.
-///
-/// Compiling and matching take time in proportion to this size: a few milliseconds at the limit. In this
-/// time, this node and all others that the query reaches do nothing else. A hundred simple filters fit, or
-/// one filter with a few hundred repetitions of any letter.
-const QUERY_FILTERS_WORK: usize = 256 * 1024;
-
-/// The minimum size that is charged for a named class such as `\\pL`. The `regex` crate builds its tables before it
-/// checks their size.
-const FILTER_CLASS_WORK: usize = 8 * 1024;
-
-/// The limit for the text of all tag filters of one query. By default even a whole query must be shorter.
-const QUERY_FILTERS_TEXT: usize = 4 * 1024;
-
-/// The capacity of the LRU cache of compiled expressions. Together they take no more memory than a few queries at their
-/// limit.
-const FILTER_CACHE_LEN: usize = 64;
 
 /// Compiles a pattern that may match part of a string. The error is one line and says what is wrong with the pattern.
 pub fn compile(pattern: &str) -> Result<Regex, String> {
-    build(pattern, REGEX_MAX).map_err(|error| describe_error(pattern, &error))
+    build(&rewrite(pattern), REGEX_MAX).map_err(|error| describe_error(pattern, &error))
 }
 
-/// Compiles a pattern that must match a whole text. It is anchored like Serf's filters of members, without a
-/// group: `a|b` means "begins with a, or ends with b".
+/// Compiles a pattern that must match a whole text; see [`anchor`].
 pub fn whole(pattern: &str) -> Result<Regex, String> {
-    compile(&format!("^{pattern}$"))
+    compile(&anchor(pattern))
 }
 
-/// The remaining size budget for the filters of one query. Create one for each query.
-#[derive(Debug)]
-pub struct Budget {
-    work: usize,
-    text: usize,
+/// Anchors a pattern like Serf's filters of members, without a group: `a|b` means "begins with a, or ends with b".
+pub fn anchor(pattern: &str) -> String {
+    format!("^{pattern}$")
 }
 
-impl Default for Budget {
-    fn default() -> Budget {
-        Budget {
-            work: QUERY_FILTERS_WORK,
-            text: QUERY_FILTERS_TEXT,
-        }
-    }
-}
-
-/// The reason why a filter's expression is refused.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// The pattern is not a regular expression. The text gives the reason.
-    Malformed(String),
-    /// The expression costs more than the budget has left.
-    TooMuch,
-}
-
-/// Compiles filter expressions within the budget of a query. Recently used expressions are cached, because queries
-/// often repeat them.
-#[derive(Debug, Default)]
-pub struct Filters {
-    cached: VecDeque<CachedRegex>,
-}
-
-#[derive(Debug)]
-struct CachedRegex {
-    pattern: Box<str>,
-    work: usize,
-    regex: Regex,
-}
-
-impl Filters {
-    /// Compiles a pattern. A cached expression costs the budget as much as a new one, because matching takes as long.
-    pub fn compile(&mut self, pattern: &str, budget: &mut Budget) -> Result<&Regex, Refusal> {
-        let at = self.cached.iter().position(|cached| *cached.pattern == *pattern);
-        let found = match at.and_then(|at| self.cached.remove(at)) {
-            Some(cached) => cached,
-            None => build_within(pattern, budget)?,
-        };
-        let is_affordable =
-            try_spend(&mut budget.work, found.work) && try_spend(&mut budget.text, pattern.len());
-        self.cached.push_back(found);
-        while self.cached.len() > FILTER_CACHE_LEN
-            || self.cached.iter().map(|cached| cached.work).sum::<usize>() > 4 * QUERY_FILTERS_WORK
-        {
-            self.cached.pop_front();
-        }
-        match self.cached.back() {
-            Some(cached) if is_affordable => Ok(&cached.regex),
-            _ => Err(Refusal::TooMuch),
-        }
-    }
-}
-
-fn try_spend(left: &mut usize, cost: usize) -> bool {
-    let rest = left.checked_sub(cost);
-    *left = rest.unwrap_or(0);
-    rest.is_some()
-}
-
-/// Compiles an expression at the smallest size limit that suffices. This limit counts as the size of the
-/// expression, because the library does not tell the real size.
-fn build_within(pattern: &str, budget: &Budget) -> Result<CachedRegex, Refusal> {
-    let classes = pattern.matches(r"\p").count() + pattern.matches(r"\P").count();
-    let min_size = classes.saturating_mul(FILTER_CLASS_WORK);
-    if pattern.len() > budget.text || min_size > budget.work {
-        return Err(Refusal::TooMuch);
-    }
-
-    let mut limit = SMALLEST_REGEX.max(min_size);
-    loop {
-        match build(pattern, limit.min(budget.work)) {
-            Ok(regex) => {
-                return Ok(CachedRegex {
-                    pattern: pattern.into(),
-                    work: limit.min(budget.work),
-                    regex,
-                });
-            }
-            Err(regex::Error::CompiledTooBig(_)) if limit >= budget.work => return Err(Refusal::TooMuch),
-            Err(regex::Error::CompiledTooBig(_)) => limit = limit.saturating_mul(4),
-            Err(error) => return Err(Refusal::Malformed(describe_error(pattern, &error))),
-        }
-    }
-}
-
-/// The smallest size limit that is tried. Most expressions fit.
-const SMALLEST_REGEX: usize = 2 * 1024;
-
-fn build(pattern: &str, limit: usize) -> Result<Regex, regex::Error> {
-    RegexBuilder::new(&rewrite(pattern))
+fn build(rewritten: &str, limit: usize) -> Result<Regex, regex::Error> {
+    RegexBuilder::new(rewritten)
         .size_limit(limit)
         .dfa_size_limit(limit)
         .build()
@@ -174,6 +66,7 @@ fn rewrite(pattern: &str) -> String {
                 None => out.push('\\'),
             },
             '[' => rewrite_class(&mut rest, &mut out),
+            '(' => open_group(&mut rest, &mut out),
             // A brace that does not begin a repetition is a literal.
             '{' if !is_repetition_count(rest.clone()) => out.push_str("\\{"),
             other => out.push(other),
@@ -183,6 +76,28 @@ fn rewrite(pattern: &str) -> String {
 }
 
 type PatternChars<'a> = std::iter::Peekable<std::str::Chars<'a>>;
+
+/// Rewrites the start of a group so that it does not capture. No caller reads captures, and a search would reserve
+/// memory for each of them in each state of the automaton.
+fn open_group(rest: &mut PatternChars<'_>, out: &mut String) {
+    let mut ahead = rest.clone();
+    if ahead.next_if_eq(&'?').is_none() {
+        out.push_str("(?:");
+        return;
+    }
+
+    ahead.next_if_eq(&'P');
+    let is_in_name = |ch: &char| ch.is_alphanumeric() || "_.[]".contains(*ch);
+    let is_named = ahead.next() == Some('<')
+        && ahead.next_if(is_in_name).is_some()
+        && ahead.find(|ch| !is_in_name(ch)) == Some('>');
+    if is_named {
+        *rest = ahead;
+        out.push_str("(?:");
+    } else {
+        out.push('(');
+    }
+}
 
 /// Rewrites a character class whose opening bracket has been read. Characters that the `regex` crate would read as
 /// nesting or as a set operation are escaped.
@@ -319,57 +234,11 @@ mod tests {
     }
 
     #[test]
-    fn the_filters_of_a_query_share_a_budget() {
-        let mut filters = Filters::default();
-        // The budget of one query fits a hundred simple filters. Filters with Unicode classes fit into a budget, too.
-        let mut budget = Budget::default();
-        for n in 0..100 {
-            let ordinary = format!("^(web|db)-[0-9]+{n}$");
-            assert!(filters.compile(&ordinary, &mut budget).is_ok(), "{n}: {budget:?}");
-        }
-        for one in [
-            r"^.{0,200}$",
-            r"^\pL+ \p{Greek}\d{1,64}$",
-            "(?i)^(alpha|beta|gamma|delta)[a-z]*$",
-        ] {
-            assert!(filters.compile(one, &mut Budget::default()).is_ok(), "{one}");
-        }
-
+    fn groups_do_not_capture() {
         assert_eq!(
-            filters.compile("a**b(", &mut Budget::default()).err(),
-            Some(Refusal::Malformed(
-                "error parsing regexp: unclosed group: `a**b(`".to_owned()
-            ))
+            compile(r"(a)(?P<b>b)(?<c>c)(?i:d)[(]\(").unwrap().captures_len(),
+            1
         );
-
-        let bomb = "(?:.{0,50}){0,20}";
-        for _ in 0..2 {
-            assert_eq!(
-                filters.compile(bomb, &mut Budget::default()).err(),
-                Some(Refusal::TooMuch)
-            );
-        }
-
-        // Cached expressions are charged as well.
-        let large = "^.{0,100}$";
-        let mut budget = Budget::default();
-        let taken = (0..100)
-            .take_while(|_| filters.compile(large, &mut budget).is_ok())
-            .count();
-        assert!((1..10).contains(&taken), "{taken}");
-
-        let classes = r"\pL".repeat(1000);
-        assert_eq!(
-            filters.compile(&classes, &mut Budget::default()).err(),
-            Some(Refusal::TooMuch)
-        );
-        let text = "a".repeat(QUERY_FILTERS_TEXT + 1);
-        assert_eq!(
-            filters.compile(&text, &mut Budget::default()).err(),
-            Some(Refusal::TooMuch)
-        );
-
-        assert!(filters.cached.len() <= FILTER_CACHE_LEN);
     }
 
     #[test]
