@@ -1,6 +1,6 @@
 # Three agents on one machine, for a try:
 #
-#     echo "FYRD_ENCRYPT_KEY=$(fyrd keygen)" >dist/.env
+#     (umask 077 && echo "FYRD_ENCRYPT_KEY=$(fyrd keygen)" >dist/.env)
 #     docker compose -f dist/compose.yaml up --detach
 #     docker compose -f dist/compose.yaml exec --index 1 fyrd fyrd members
 #

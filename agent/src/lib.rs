@@ -6,6 +6,7 @@
 mod accounts;
 pub mod checks;
 pub mod cli;
+mod cpu_time;
 pub mod daemon;
 pub mod definition;
 pub mod dns;

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from .network import Network
-from .rpc import COLLECTOR, Caller, Listener, packed
+from .rpc import COLLECTOR, TOKEN, Caller, Listener, packed
 
 RPC_PORT = 10_000
 KEY = base64.b64encode(bytes(range(32))).decode()
@@ -68,12 +68,16 @@ class Agent:
         keyring = f"{self.folder.name}/keyring"
         with open(os.open(keyring, os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="ascii") as file:
             json.dump([KEY], file)
+        config = Path(self.folder.name, "rpc.json")
+        config.touch(0o600)
+        config.write_text(json.dumps({"rpc_auth": TOKEN}), encoding="ascii")
         self.log = open(f"{self.folder.name}/log", "w+b")  # noqa: SIM115 - end() closes it
         self.listener: Listener | None = None
         # The times when each event came to the listener. More than one time means a doubled delivery.
         self.seen: dict[Key, list[float]] = {}
         rpc = f"{self.rpc[0]}:{self.rpc[1]}"
         words = [binary, "agent", f"-node={name}", f"-bind={self.bind}", f"-rpc-addr={rpc}", "-log-level=err"]
+        words.append(f"-config-file={config}")
         self.words = [*words, f"-keyring-file={keyring}", f"-snapshot={self.folder.name}/snapshot", "-rejoin", *options]
         self.launch(gate)
 
@@ -109,7 +113,7 @@ class Agent:
         end = time.perf_counter() + timeout
         while True:
             try:
-                return Caller(self.rpc)
+                return Caller(self.rpc, TOKEN)
             except OSError as error:
                 if self.process.poll() is not None or time.perf_counter() > end:
                     raise RuntimeError(f"{self.name} is not up: {error}; {self.last_words()}") from error

@@ -13,6 +13,8 @@ Address = tuple[str, int]
 # The longest wait for an answer, in seconds.
 CALL_S = 30.0
 HEADER_KEY = b"Error"
+# An encrypted agent gives clients in another network namespace full access only with a token.
+TOKEN = "bench"
 
 
 def packed(command: str, body: dict | None = None, seq: int = 1) -> bytes:
@@ -29,11 +31,13 @@ def unpacker() -> msgpack.Unpacker:
 class Caller:
     """One connection, one call at a time."""
 
-    def __init__(self, address: Address):
+    def __init__(self, address: Address, token: str = ""):
         self.socket = socket.create_connection(address, CALL_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.values = unpacker()
         self.call("handshake", {"Version": 1}, body=False)
+        if token:
+            self.call("auth", {"AuthKey": token}, body=False)
 
     def next(self) -> Any:
         while True:
@@ -87,7 +91,8 @@ class Listener:
         self.chunks: list[tuple[float, bytes]] = []
         self.values = unpacker()
         self.sent = time.perf_counter()
-        self.socket.sendall(packed("handshake", {"Version": 1}, 0) + packed(command, request))
+        opening = packed("handshake", {"Version": 1}, 0) + packed("auth", {"AuthKey": TOKEN}, 0)
+        self.socket.sendall(opening + packed(command, request))
 
     def records(self) -> Iterator[tuple[float, dict]]:
         """The records that have arrived since the last call. Every map that is not a header is a record."""

@@ -1,4 +1,5 @@
-# One agent on each node, in the node's own network. Other programs of the node reach it at 127.0.0.1.
+# One agent on each node, in the node's own network. Other programs of the node can read from it at 127.0.0.1.
+# To control it, use `kubectl exec`, add a container that mounts the volume `socket`, or set a token in FYRD_RPC_AUTH.
 #
 #     kubectl create secret generic fyrd --from-literal=key="$(fyrd keygen)"
 #     kubectl apply -f daemonset.yaml
@@ -74,6 +75,9 @@ spec:
               value: 5s
             - name: FYRD_HTTP_ADDR
               value: 127.0.0.1:7380
+            # Without it, every process in the node's network that runs as user 0 or 999 could read the key.
+            - name: FYRD_RPC_SOCKET
+              value: /run/fyrd/rpc.sock
           ports:
             - name: gossip
               containerPort: 7946
@@ -110,7 +114,11 @@ spec:
               mountPath: /var/lib/fyrd
             - name: tmp
               mountPath: /tmp
+            - name: socket
+              mountPath: /run/fyrd
       volumes:
+        - name: socket
+          emptyDir: {}
         # For the temporary files of handlers, because the root file system is read-only.
         - name: tmp
           emptyDir: {}

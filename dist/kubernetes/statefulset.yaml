@@ -1,5 +1,5 @@
 # Agents in the network of the pods, with stable names and snapshots that outlive a pod. Put your own program beside the
-# agent, as another container of the pod: it reaches the agent at 127.0.0.1.
+# agent, as another container of the pod: it reaches the agent at 127.0.0.1, with full access if it runs as the pod's user.
 #
 #     kubectl create secret generic fyrd --from-literal=key="$(fyrd keygen)" --from-literal=http-token="$(fyrd keygen)"
 #     kubectl apply -f statefulset.yaml

@@ -418,6 +418,25 @@ fn features_that_windows_lacks_are_refused() {
     );
 }
 
+/// Wine has one account, so a Linux process stands for a client whose user is unknown.
+#[test]
+#[ignore = "wine"]
+fn an_encrypted_agent_gives_full_access_only_to_clients_of_a_known_account() {
+    let wine = Wine::boot();
+    let agent = wine.agent("w1").key(Some(KEY_32)).start();
+    assert!(agent.cli(&["keys", "export"]).success().contains(KEY_32));
+    assert_eq!(agent.log_count("Cannot look up"), 0);
+
+    let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
+    assert!(Kind::Fyrd.run(&["members", &address]).success().contains("w1"));
+    let refused = Kind::Fyrd.run(&["keys", "export", &address]);
+    assert!(
+        refused.code == Some(1) && refused.stderr.contains("Permission denied"),
+        "{refused:?}"
+    );
+    agent.wait_for_log("(unknown user)");
+}
+
 /// Wine stores the console's mode, but does not interpret the sequences.
 #[test]
 #[ignore = "wine"]

@@ -27,6 +27,8 @@ declare -A programs=(
 # Wine listens on all addresses, so each agent has a port of its own.
 declare -A ports=([x86_64-linux]=7001 [aarch64-linux]=7002 [armv7-linux]=7003 [x86_64-windows]=7004 [i686-linux]=7005)
 declare -A processes
+# qemu has no sock_diag, so its agents cannot tell which user a client is.
+export FYRD_RPC_AUTH=token
 
 fail() {
     tail -n 20 "$work"/*/log

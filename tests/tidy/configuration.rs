@@ -52,8 +52,8 @@ On SIGHUP (`systemctl reload fyrd`), the agent rereads its config files and appl
 
 RELOADED
 If any other key has changed, the agent logs a warning and keeps the old value until it restarts. If a file has an
-error, nothing is applied. A reload does not apply edits to the HTTP token file or a profile file, and does not warn about
-valid ones: **the old token works until a restart**.
+error, nothing is applied. A reload also rereads the HTTP token file. It does not apply edits to a profile file, and does
+not warn about valid ones.
 
 A reload updates only the tags that changed in the files, so tags set with `fyrd tags` are kept. It also applies edits
 to the [tags file](members.md#set-tags), and reopens the log file.

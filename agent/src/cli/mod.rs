@@ -23,6 +23,7 @@ mod monitor;
 mod output;
 mod owner;
 mod ping;
+mod process_list;
 mod query;
 mod reachability;
 mod render;
@@ -51,6 +52,7 @@ use flags::{FlagError, powershell};
 use fyrd_runtime::problem::Problem;
 use help::Page;
 pub use output::terminal::{Terminal, has_pipe};
+pub use process_list::hide_secret_arguments;
 
 /// The exit code of a command that failed.
 const FAILED: u8 = 1;

@@ -6,7 +6,7 @@ use clap::Command;
 
 use super::flags::stray::StrayArgument;
 use super::flags::{self, joined, mistyped_keys};
-use super::{Failure, Terminal, agent, rpc, tilde};
+use super::{Failure, Terminal, agent, process_list, rpc, tilde};
 use crate::daemon::config::options::EmbeddedSetting;
 use crate::daemon::config::schema::schema;
 use crate::daemon::log::console::{Level, format_for_stdout};
@@ -52,7 +52,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     } else {
         None
     };
-    let words = match agent.map(agent_args_of) {
+    let words = match agent.map(process_list::agent_arguments) {
         None => words.to_vec(),
         Some(Some(words)) => words,
         Some(None) => {
@@ -146,12 +146,3 @@ const VALIDATE_SERVICE_COMMAND: &str = if cfg!(windows) {
 } else {
     "fyrd validate -config-dir=/usr/local/etc/fyrd"
 };
-
-/// The arguments after `agent` on the command line of the process with this ID.
-fn agent_args_of(process: &str) -> Option<Vec<OsString>> {
-    let line = std::fs::read(format!("/proc/{process}/cmdline")).ok()?;
-    let words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
-    let mut words = words.map(|word| OsString::from(String::from_utf8_lossy(word).into_owned()));
-    words.find(|word| word == "agent")?;
-    Some(words.collect())
-}

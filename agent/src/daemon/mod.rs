@@ -28,6 +28,7 @@ use tracing::{error, info};
 
 pub use lifecycle::run::{run, run_with};
 pub use lifecycle::{service_manager, signals};
+pub(crate) use setup::dry_run::placeholder_key;
 pub use setup::keys::keyring_at_next_start;
 pub use setup::{findings, validate};
 pub use status::member_reports::parse_report;

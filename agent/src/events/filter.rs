@@ -4,7 +4,7 @@
 use fyrd_core::serf::Event;
 
 /// An event filter: a kind of event, and for user events and queries also a name.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventFilter {
     /// The kind of event, or `*`.
     pub event: String,

@@ -15,6 +15,7 @@
 //!
 //! See [`crate::events`] for the terms *run*, *stored run*, *once job* and *owner*.
 
+mod by_label;
 mod leave;
 mod owners;
 mod queue;
@@ -40,6 +41,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
+
+pub(crate) use by_label::by_label;
 
 use super::directory::IgnoredFile;
 use super::once::OwnerView;

@@ -18,7 +18,7 @@ pub(crate) fn label(text: &str) -> String {
 }
 
 /// The name of the program that a command line runs, without its directory.
-fn program_name(script: &str) -> String {
+pub(crate) fn program_name(script: &str) -> String {
     let words = words(script);
     let program = words.iter().find(|word| !is_assignment(word));
     let is_plain = |c: char| c.is_alphanumeric() || " ._-+@:/\\".contains(c);

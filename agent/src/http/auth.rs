@@ -45,6 +45,13 @@ impl Auth {
         }
     }
 
+    /// Replaces the token. Returns true if the new one is different.
+    pub fn replace_token(&mut self, token: Zeroizing<String>) -> bool {
+        let is_new = self.token.as_ref().is_none_or(|old| old.0 != token);
+        self.token = Some(Token(token));
+        is_new
+    }
+
     /// True if a token is required.
     pub fn has_token(&self) -> bool {
         self.token.is_some()

@@ -13,9 +13,10 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
 
+use super::members;
 use super::statistics::{MemberChanges, Statistics, Totals};
-use super::{handlers, members};
 use crate::checks::State;
+use crate::events::handlers::by_label;
 use fyrd_core::node::Site;
 use fyrd_core::node::{Reach, Reachability};
 use fyrd_core::serf::measures::RoundTrips;
@@ -347,7 +348,7 @@ impl AgentCollector {
     }
 
     fn handlers(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
-        let handlers = handlers::by_label(&self.statistics.handlers);
+        let handlers = by_label(&self.statistics.handlers);
         if handlers.is_empty() {
             return Ok(());
         }

@@ -7,7 +7,6 @@ mod body;
 mod clock;
 mod events;
 mod feed;
-mod handlers;
 mod members;
 mod metrics;
 mod page;

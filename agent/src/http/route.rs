@@ -10,6 +10,7 @@ use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
@@ -40,7 +41,7 @@ const WARNINGS_HEADER: HeaderName = HeaderName::from_static("fyrd-doubt");
 /// The state that all requests share.
 pub(super) struct Shared<B> {
     pub(super) backend: B,
-    pub(super) auth: Auth,
+    pub(super) auth: watch::Sender<Auth>,
     pub(super) feed: Rc<Feed>,
     /// Limits the number of event streams and of requests that wait for a change.
     pub(super) waiting: Arc<Semaphore>,
@@ -94,7 +95,8 @@ pub(super) async fn answer<B: Backend>(
     request: Request<Incoming>,
     shared: Rc<Shared<B>>,
 ) -> Result<Response<Body>, Infallible> {
-    let reply = match admit(&request, &shared.auth) {
+    let admitted = admit(&request, &shared.auth.borrow());
+    let reply = match admitted {
         Ok(()) => route(&request, &shared).await,
         Err(problem) => Err(problem),
     };
@@ -268,7 +270,7 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
 
 async fn ready<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> Reply {
     let statistics = statistics(shared).await?;
-    let reasons = statistics.reasons(authenticate(request, &shared.auth).is_ok());
+    let reasons = statistics.reasons(authenticate(request, &shared.auth.borrow()).is_ok());
     if reasons.is_empty() {
         return Ok(text_response("ready\n"));
     }

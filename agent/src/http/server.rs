@@ -8,7 +8,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
 use tokio_io_timeout::TimeoutStream;
@@ -51,7 +51,7 @@ const TOO_MANY_CLIENTS_RESPONSE: &[u8] =
     too many clients are connected; try again later.\n";
 
 /// Serves clients until the caller drops the future, which closes all connections. Call it within a `LocalRuntime`.
-pub async fn serve<B: Backend>(listener: Listener, backend: B, auth: Auth) {
+pub async fn serve<B: Backend>(listener: Listener, backend: B, auth: watch::Sender<Auth>) {
     let feed = Rc::new(Feed::new());
     if let Some(events) = backend.events().await {
         spawn_local(supervise("the HTTP event feed", Rc::clone(&feed).run(events)));
@@ -86,6 +86,7 @@ async fn refuse(mut connection: Connection) {
 /// Serves a client. Between two requests, a new client may take its slot.
 async fn serve_client<B: Backend>(connection: Connection, slot: Slot, shared: Rc<Shared<B>>) {
     let peer = connection.peer;
+    let mut auth = shared.auth.subscribe();
     let mut stream = TimeoutStream::new(tokio::io::join(connection.reader, connection.writer));
     stream.set_write_timeout(Some(HTTP_WRITE_TIMEOUT));
 
@@ -111,6 +112,8 @@ async fn serve_client<B: Backend>(connection: Connection, slot: Slot, shared: Rc
             }
         }
         () = slot.evicted() => {}
+        // An event stream must not outlast the token that opened it.
+        _ = auth.changed() => {}
     }
 }
 

@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 
+use super::clock;
 use super::statistics::Statistics;
-use super::{clock, handlers};
+use crate::events::handlers::by_label;
 use fyrd_core::node::{Reach, Relay};
 use fyrd_runtime::members::reach;
 use fyrd_runtime::members::sites::{count_ready, milliseconds};
@@ -69,7 +70,7 @@ pub(super) fn templates(statistics: &Statistics) -> Value {
 
 /// Each event handler, under its label in metrics.
 pub(super) fn handlers(statistics: &Statistics) -> Value {
-    let handlers = handlers::by_label(&statistics.handlers).into_iter();
+    let handlers = by_label(&statistics.handlers).into_iter();
     let handlers = handlers.map(|(name, handler)| {
         json!({
             "name": name,

@@ -8,9 +8,9 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpListener;
 
-use crate::listen::connection::Connection;
-use crate::listen::connection::Origin;
+use crate::listen::connection::{Connection, Origin, Reader, UserReader};
 use crate::listen::error::ListenError;
+use crate::listen::user::{self, HAS_USER_LOOKUP};
 use fyrd_runtime::driver::{LISTEN_BACKLOG, forbids_ipv4_fallback};
 use fyrd_runtime::problem::Problem;
 
@@ -22,6 +22,8 @@ const RPC_KEEPALIVE: Duration = Duration::from_secs(60);
 pub struct Listener {
     main: Kind,
     admin: Option<AdminSocket>,
+    /// True if the user of each TCP client is looked up.
+    looks_up_users: bool,
 }
 
 /// The Unix socket for privileged commands, and its path.
@@ -80,14 +82,26 @@ impl Listener {
         Err(format!("listen unix {path}: Unix sockets are not available on this system").into())
     }
 
+    /// Looks up the user of each TCP client from now on, if this system has a lookup. An error means that the lookup
+    /// does not work here, so that the users of all clients are unknown.
+    pub fn look_up_users(&mut self) -> io::Result<()> {
+        match &self.main {
+            Kind::Tcp(listener) if HAS_USER_LOOKUP => {
+                self.looks_up_users = true;
+                user::try_lookup(listener.local_addr()?)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Waits for the next client.
     pub async fn accept(&self) -> io::Result<Connection> {
         let Some(admin) = &self.admin else {
-            return self.main.accept(None).await;
+            return self.main.accept(None, self.looks_up_users).await;
         };
         tokio::select! {
             accepted = admin.accept() => accepted,
-            accepted = self.main.accept(Some(&admin.path)) => accepted,
+            accepted = self.main.accept(Some(&admin.path), self.looks_up_users) => accepted,
         }
     }
 }
@@ -110,7 +124,7 @@ impl AdminSocket {
 
 impl Kind {
     /// Waits for the next client. `admin` is the path of the admin socket, if there is one.
-    async fn accept(&self, admin: Option<&Rc<str>>) -> io::Result<Connection> {
+    async fn accept(&self, admin: Option<&Rc<str>>, looks_up_user: bool) -> io::Result<Connection> {
         match self {
             Kind::Tcp(listener) => {
                 let (stream, peer) = listener.accept().await?;
@@ -120,10 +134,15 @@ impl Kind {
                 let _ = stream.set_nodelay(true);
 
                 let (reader, writer) = stream.into_split();
+                let reader: Reader = if looks_up_user {
+                    Box::new(UserReader(reader))
+                } else {
+                    Box::new(reader)
+                };
                 // A socket for both families reports IPv4 addresses in their IPv6 form.
                 let ip = peer.ip().to_canonical();
                 Ok(Connection {
-                    reader: Box::new(reader),
+                    reader,
                     writer: Box::new(writer),
                     peer: SocketAddr::new(ip, peer.port()).to_string(),
                     source: ip.to_string(),
@@ -148,7 +167,11 @@ impl From<TcpListener> for Listener {
 
 impl From<Kind> for Listener {
     fn from(main: Kind) -> Listener {
-        Listener { main, admin: None }
+        Listener {
+            main,
+            admin: None,
+            looks_up_users: false,
+        }
     }
 }
 

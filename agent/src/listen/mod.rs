@@ -8,11 +8,14 @@ mod loss;
 mod slots;
 #[cfg(unix)]
 mod unix;
+mod user;
 
 pub(crate) use clients::serve;
-pub use connection::{Connection, Origin, Reader, Writer};
+pub use connection::{ClientReader, Connection, Origin, Reader, Writer};
 pub use error::ListenError;
 pub use listener::Listener;
 pub(crate) use listener::{bind, is_port_in_use, is_socket_in_use, socket};
 pub(crate) use loss::LossCounter;
 pub(crate) use slots::{Slot, Slots};
+pub(crate) use user::HAS_USER_LOOKUP;
+pub use user::User;

@@ -148,9 +148,9 @@ impl Slots {
 }
 
 impl Slot {
-    /// Marks the client as admitted, which protects it from immediate eviction. Returns true on the first call.
-    pub(crate) fn admit(&self) -> bool {
-        !self.state.is_admitted.replace(true)
+    /// Marks the client as admitted, which protects it from immediate eviction.
+    pub(crate) fn admit(&self) {
+        self.state.is_admitted.set(true);
     }
 
     /// Marks the client as idle or busy.
@@ -191,7 +191,7 @@ mod tests {
         let mut taken = Vec::new();
         for _ in 0..3 {
             let slot = slots.take().await.unwrap();
-            assert!(slot.admit() && !slot.admit());
+            slot.admit();
             taken.push(slot);
             for slot in &taken {
                 slot.set_idle(true);

@@ -57,11 +57,18 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
+    /// The stream from which the objects come.
+    pub fn get_ref(&self) -> &R {
+        &self.inner
+    }
+
     /// Sets the limit for the next object.
     pub fn set_limit(&mut self, limit: usize) {
-        self.limit = limit;
-        self.scan = scan(limit);
-        self.found = None;
+        if limit != self.limit {
+            self.limit = limit;
+            self.scan = scan(limit);
+            self.found = None;
+        }
     }
 
     /// True if [`FrameReader::next`] can return without reading.

@@ -119,16 +119,23 @@ impl Report {
             (false, true) => "failed",
         }
     }
-}
 
-/// The text may contain the template's command, so it is not for HTTP clients.
-impl std::fmt::Display for Report {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let state = self.state();
-        write!(f, "{state} written={} failures={}", self.written, self.failures)?;
-        match self.stale_reason.as_ref().or(self.warnings.first()) {
-            Some(stale_reason) => write!(f, " ({stale_reason})"),
-            None => Ok(()),
+    /// The state, the counters and the reason in one line. The reason quotes a failed command only if `shows_command`.
+    pub fn summary(&self, shows_command: bool) -> String {
+        let counters = format!(
+            "{} written={} failures={}",
+            self.state(),
+            self.written,
+            self.failures
+        );
+        let reason = if shows_command {
+            &self.stale_reason
+        } else {
+            &self.reason
+        };
+        match reason.as_ref().or(self.warnings.first()) {
+            Some(reason) => format!("{counters} ({reason})"),
+            None => counters,
         }
     }
 }

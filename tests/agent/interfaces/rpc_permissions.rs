@@ -76,7 +76,6 @@ fn clients_without_the_socket_or_a_token_may_only_read() {
             .contains("Invalid authentication token")
     );
     agent.cli(&["event", &token, "x"]).success();
-    assert_eq!(agent.log_count("Any user on this host can"), 0);
 
     agent.cli(&["leave", &token]).success();
     agent.wait_for_exit();
@@ -93,33 +92,14 @@ fn serf_clients_are_read_only_over_tcp_except_in_handlers() {
 }
 
 #[test]
-fn an_agent_warns_if_any_local_user_can_read_its_key() {
-    let agent = AgentBuilder::new(Kind::Fyrd, "n1").key(Some(KEY_32)).start();
-    agent.wait_for_log("[INFO] agent.ipc: Any user on this host can read the encryption key");
-    let line = if tempfile::tempfile_in("/run/fyrd").is_ok() {
-        "\"rpc_socket\": \"/run/fyrd/rpc.sock\""
-    } else {
-        "set FYRD_RPC_AUTH"
-    };
-    assert!(agent.info()["encryption"]["rpc_warning"].contains(line));
-    assert!(!agent.info().contains_key("doubts"));
+fn an_encrypted_agent_warns_only_if_other_hosts_can_read_from_it() {
+    let builder = AgentBuilder::new(Kind::Fyrd, "n1").key(Some(KEY_32));
+    let local = builder.clone().start();
+    assert!(!local.info()["encryption"].contains_key("rpc_warning"));
+    assert_eq!(local.log_count("agent.ipc"), 0, "{}", local.log());
 
-    let checked = Kind::Fyrd.run(&[
-        "validate",
-        "-rpc-addr=127.0.0.1:0",
-        "-bind=127.0.0.1:0",
-        &format!("-encrypt={KEY_32}"),
-    ]);
-    assert!(
-        format!("{}{}", checked.stdout, checked.stderr).contains(line),
-        "{checked:?}"
-    );
-
-    let token = AgentBuilder::new(Kind::Fyrd, "n2")
-        .key(Some(KEY_32))
-        .token("t")
-        .with_file("c.json", r#"{"rpc_auth": "t"}"#)
-        .arg("-config-file=c.json")
-        .start();
-    assert_eq!(token.log_count("Any user on this host"), 0);
+    let exposed = builder.arg("-rpc-addr=0.0.0.0:{rpc}").start();
+    let warning = "can read members, tags and statistics: set rpc_socket and rpc_auth";
+    exposed.wait_for_log(warning);
+    assert!(exposed.info()["encryption"]["rpc_warning"].contains(warning));
 }

@@ -61,6 +61,7 @@ impl Pod {
     /// Makes the directories of a pod. The launcher runs commands in its network.
     fn new(name: String, address: &str, launcher: Vec<String>, name_server: &str, directory: PathBuf) -> Pod {
         std::fs::create_dir_all(directory.join("state")).expect("a directory");
+        std::fs::create_dir_all(directory.join("socket")).expect("a directory");
         std::fs::create_dir_all(directory.join("secrets")).expect("a directory");
         std::fs::write(directory.join("secrets/http-token"), TOKEN).expect("a file");
         let resolver = format!("nameserver {name_server}\n");
@@ -93,10 +94,11 @@ impl Pod {
         }
     }
 
-    /// A command that runs in the pod. Only the state and secrets directories are private to the pod.
+    /// A command that runs in the pod. Only the state, socket and secrets directories are private to the pod.
     fn command(&self, args: &[&str]) -> Command {
         let script = "mount --bind \"$0/resolv.conf\" /etc/resolv.conf
-            mkdir -p /var/lib/fyrd /run/secrets/fyrd
+            mkdir -p /var/lib/fyrd /run/fyrd /run/secrets/fyrd
+            mount --bind \"$0/socket\" /run/fyrd
             mount --bind \"$0/state\" /var/lib/fyrd
             mount --bind \"$0/secrets\" /run/secrets/fyrd
             exec \"$@\"";
@@ -290,6 +292,10 @@ fn pods_request_resources_and_can_write_temporary_files() {
         assert_ne!(mount["readOnly"], true, "{file}");
         if set["kind"] == "DaemonSet" {
             assert!(find(&pod["volumes"], "name", &mount["name"])["emptyDir"].is_object());
+            let socket = find(&container["env"], "name", &"FYRD_RPC_SOCKET".into());
+            assert_eq!(socket["value"], "/run/fyrd/rpc.sock");
+            let mount = find(&container["volumeMounts"], "mountPath", &"/run/fyrd".into());
+            assert!(find(&pod["volumes"], "name", &mount["name"])["emptyDir"].is_object());
         } else {
             // `kubectl drain` refuses any other pod that has an emptyDir.
             let volumes = pod["volumes"].as_array().expect("a list");
@@ -359,5 +365,34 @@ fn the_manifests_use_the_documented_image_tag() {
     for file in ["kubernetes/daemonset.yaml", "kubernetes/statefulset.yaml"] {
         assert!(text(file).contains(&build), "{file}");
         assert!(text(file).contains(&format!("image: {tag}\n")), "{file}");
+    }
+}
+
+#[test]
+fn the_recipes_for_compose_create_a_private_key_file() {
+    let binaries = Path::new(env!("CARGO_BIN_EXE_fyrd"))
+        .parent()
+        .expect("a directory");
+    for file in ["docs/operations.md", "dist/compose.yaml"] {
+        let text = std::fs::read_to_string(repo_root().join(file)).expect("a file");
+        let recipe = text
+            .lines()
+            .find(|line| line.contains(">dist/.env"))
+            .expect("a recipe");
+        let recipe = recipe.trim_start_matches('#');
+
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let script = format!("PATH=$0:$PATH; umask 022; mkdir dist; {recipe}; stat -c %a dist/.env");
+        let mut shell = Command::new("sh");
+        let output = shell
+            .args(["-ec", &script])
+            .arg(binaries)
+            .current_dir(&directory)
+            .output();
+        assert_eq!(
+            String::from_utf8_lossy(&output.expect("a shell").stdout),
+            "600\n",
+            "{file}"
+        );
     }
 }

@@ -439,7 +439,7 @@ fn check_value(arg: &Arg, name: &str, value: &str) -> Result<(), FlagError> {
 }
 
 /// The flags of any command whose value is a key or a token.
-const SECRET_FLAGS: [&str; 6] = ["encrypt", "install", "use", "remove", "old", "rpc-auth"];
+pub(super) const SECRET_FLAGS: [&str; 6] = ["encrypt", "install", "use", "remove", "old", "rpc-auth"];
 
 #[cfg(test)]
 mod tests {

@@ -20,6 +20,7 @@ use crate::daemon::config::encode::encode;
 use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, Options};
 use crate::events::spec::HandlerSpec;
 use crate::go::printable::word;
+use crate::rpc::dial::UNIX_PREFIX;
 use crate::scripts::{program, shell::Shell};
 use fyrd_runtime::problem::Problem;
 
@@ -69,6 +70,7 @@ pub fn report(migration: &Migration<'_>) -> Result<String, Problem> {
         .chain(source.unread.iter().cloned())
         .chain(lost_directives)
         .chain(changed_settings(migration))
+        .chain(rpc_access(migration))
         .chain(files(migration))
         .chain(program_warnings(migration));
     let lines: Vec<String> = lines.map(|line| format!("* {line}")).collect();
@@ -94,6 +96,18 @@ fn dependents(unit: &Unit) -> Option<String> {
              moving-from-serf.md#dependent-units",
             unit.name
         )
+    })
+}
+
+/// The notice that other users lose control of an agent that has a key and no token.
+fn rpc_access(migration: &Migration<'_>) -> Option<String> {
+    let after = migration.after;
+    let depends_on_user =
+        migration.keys.is_some() && after.rpc_auth.is_empty() && after.rpc_socket.is_empty();
+    (depends_on_user && !after.rpc_addr.starts_with(UNIX_PREFIX)).then(|| {
+        "RPC is read-only, except for root and the user fyrd on this host. To admit other users, set rpc_socket and \
+         add them to the group fyrd; Serf's clients and remote clients also need rpc_auth: see security.md#rpc-access"
+            .to_owned()
     })
 }
 

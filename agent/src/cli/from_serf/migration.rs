@@ -235,7 +235,7 @@ fn stage_config(source: &Source, files: &ConfigFiles, etc: &mut Staging) -> Resu
     let mut kept = Vec::new();
     for entry in fs::read_dir(ETC).map_err(error_at(ETC))?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        // Serf lets every local user control the agent, and scripts may rely on that.
+        // With `rpc_socket`, Serf's clients could not control the agent even as root, and scripts may rely on that.
         if name == "00-rpc.json" || earlier.contains(&name) {
             etc.obsolete.push(name);
         } else if name.ends_with(".json") && !files.contents.contains_key(&name) {

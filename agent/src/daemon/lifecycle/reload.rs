@@ -18,6 +18,7 @@ use crate::daemon::config::files::{self, ConfigSources};
 use crate::daemon::config::options::{Options, parse_key};
 use crate::daemon::config::secret_files;
 use crate::daemon::log::console::Console;
+use crate::daemon::servers::http::HttpToken;
 use crate::daemon::setup::ReloadableSettings;
 use crate::daemon::setup::dry_run::{self, placeholder_key};
 use crate::daemon::setup::findings::{CheckMode, Findings};
@@ -47,6 +48,8 @@ pub(super) struct Reloader {
     reload_requested: Notify,
     /// Publishes the seeds that the node should join. A reload sends new ones if `retry_join` has changed.
     pub seeds: watch::Sender<Seeds>,
+    /// The token of the HTTP server, if it has one.
+    pub http_token: Option<HttpToken>,
 }
 
 impl Reloader {
@@ -74,6 +77,7 @@ impl Reloader {
             current_options: RefCell::new(current_options.without_secrets()),
             reload_requested: Notify::new(),
             seeds: watch::Sender::default(),
+            http_token: None,
         }
     }
 
@@ -182,6 +186,10 @@ impl Reloader {
             console.warning(warning);
         }
 
+        let new_http_token = match &self.http_token {
+            Some(token) => token.reread(&options).await,
+            None => None,
+        };
         let step = encryption::encryption_step_after_reload(&agent.0.driver, &mut options).await?;
         let hashes = options.secret_hashes(&self.hasher).into_iter();
         let secrets = hashes.filter_map(|hash| (!self.secret_hashes.contains(&hash)).then_some(hash.0));
@@ -227,6 +235,11 @@ impl Reloader {
 
         let mut applied = before.reloadable_changes(&self.current_options());
         applied.extend((!tags.edited.is_empty()).then_some("tags_file"));
+        if let (Some(token), Some(new)) = (&self.http_token, new_http_token)
+            && token.replace(new)
+        {
+            applied.push("http_token_file");
+        }
         if applied.is_empty() {
             info!(target: "agent", "Configuration reloaded: no reloadable setting has changed");
         } else {

@@ -2,6 +2,8 @@
 //! an unprotected RPC port.
 
 use crate::daemon::config::options::Options;
+use crate::go;
+use crate::listen::HAS_USER_LOOKUP;
 use crate::rpc::dial::{SYSTEM_ADMIN_SOCKET, UNIX_PREFIX};
 use crate::secret::Secret;
 use fyrd_keys::Key;
@@ -23,6 +25,26 @@ pub(crate) fn generate_handlers_token() -> Result<Secret, Problem> {
     Ok(Secret::new(token.to_text().to_string()))
 }
 
+/// True if the permissions of a TCP client can depend on its user: at the port of an agent with a key and no token, and
+/// with the token of the event handlers. An agent without a key is open to all, as in Serf.
+pub(crate) fn depends_on_user(options: &Options, is_encrypted: bool) -> bool {
+    is_encrypted && options.rpc_auth.is_empty() || socket_path(options).is_some()
+}
+
+/// The warning for an agent that cannot look up the users of its clients.
+pub(crate) fn failed_lookup_warning(error: &std::io::Error) -> String {
+    let advice = if cfg!(windows) {
+        "Set rpc_auth"
+    } else {
+        "Allow the agent to use AF_NETLINK and sock_diag, or connect through rpc_socket"
+    };
+    format!(
+        "Cannot look up the users of RPC clients, so TCP clients without the rpc_auth token are read-only, even \
+         root and event handlers: {}. {advice}",
+        go::os_error(error)
+    )
+}
+
 /// A warning if unauthenticated clients can read or control the agent through the RPC port. `is_encrypted` is
 /// true if the agent has encryption keys, which RPC clients can list.
 pub(crate) fn open_access_warning(options: &Options, is_encrypted: bool) -> Option<String> {
@@ -32,14 +54,24 @@ pub(crate) fn open_access_warning(options: &Options, is_encrypted: bool) -> Opti
 
     let rpc_addr = &options.rpc_addr;
     let addr = address::parse(rpc_addr, None).ok()?;
-    match (addr.ip().is_loopback(), socket_path(options)) {
-        (false, None) => Some(format!(
+    let is_restricted = socket_path(options).is_some() || is_encrypted && HAS_USER_LOOKUP;
+    match (addr.ip().is_loopback(), is_restricted) {
+        (false, false) => Some(format!(
             "Anyone who can reach {rpc_addr} can control this agent and the cluster: set rpc_auth to require a token"
         )),
-        (false, Some(_)) => Some(format!(
-            "Anyone who can reach {rpc_addr} can read members, tags and statistics: set rpc_auth to require a token"
-        )),
-        (true, None) if is_encrypted => Some(format!(
+        (false, true) => {
+            // Without the socket, a token also locks out handlers and local readers.
+            let needs_socket = cfg!(unix) && socket_path(options).is_none();
+            let settings = if needs_socket {
+                "rpc_socket and rpc_auth"
+            } else {
+                "rpc_auth"
+            };
+            Some(format!(
+                "Anyone who can reach {rpc_addr} can read members, tags and statistics: set {settings} to require a token"
+            ))
+        }
+        (true, false) if is_encrypted => Some(format!(
             "Any user on this host can read the encryption key and control the cluster: {}",
             advice(SYSTEM_ADMIN_SOCKET)
         )),
@@ -47,14 +79,12 @@ pub(crate) fn open_access_warning(options: &Options, is_encrypted: bool) -> Opti
     }
 }
 
-/// Advice on how to keep local users from controlling the agent. It suggests the admin socket only if its
+/// Advice on how to keep local users out on a system that cannot tell them apart. It suggests the admin socket only if its
 /// directory is writable, as is usual only for a service, because the agent would not start otherwise. The
 /// alternative is a token: the agent reads `FYRD_RPC_AUTH`, and handlers inherit `SERF_RPC_AUTH`.
-#[cfg(unix)]
 fn advice(socket: &str) -> String {
-    use nix::unistd::{AccessFlags, access};
     let directory = std::path::Path::new(socket).parent();
-    if directory.is_some_and(|directory| access(directory, AccessFlags::W_OK).is_ok()) {
+    if directory.is_some_and(is_writable) {
         format!(
             "set \"rpc_socket\": \"{socket}\" in the configuration to restrict this to root and the agent's group"
         )
@@ -63,10 +93,14 @@ fn advice(socket: &str) -> String {
     }
 }
 
+#[cfg(unix)]
+fn is_writable(directory: &std::path::Path) -> bool {
+    nix::unistd::access(directory, nix::unistd::AccessFlags::W_OK).is_ok()
+}
+
 #[cfg(not(unix))]
-fn advice(_socket: &str) -> &'static str {
-    "set rpc_auth in 00-rpc.json in the service's directory, where commands run by administrators will find it. \
-     Without the service, set FYRD_RPC_AUTH and SERF_RPC_AUTH to one secret token, for the agent and commands"
+fn is_writable(_directory: &std::path::Path) -> bool {
+    false
 }
 
 #[cfg(test)]
@@ -108,7 +142,10 @@ mod tests {
         let local = "127.0.0.1:7373";
         let key = "Any user on this host can read the encryption key and control the cluster";
 
-        assert_eq!(warning(local, None, false, true), key);
+        assert_eq!(
+            warning(local, None, false, true),
+            if HAS_USER_LOOKUP { "" } else { key }
+        );
         assert_eq!(warning(local, None, false, false), "");
         assert_eq!(warning(local, None, true, true), "");
         assert_eq!(warning(local, Some("/a"), false, true), "");
@@ -118,10 +155,14 @@ mod tests {
             warning("10.0.0.1:7373", None, false, true),
             "Anyone who can reach 10.0.0.1"
         );
-        assert_ne!(
-            self::warning("10.0.0.1:7373", None, false, true),
-            self::warning("10.0.0.1:7373", Some("/a"), false, true)
-        );
+
+        let grants_control = |socket, is_encrypted| {
+            let warning = self::warning("10.0.0.1:7373", socket, false, is_encrypted);
+            warning.unwrap().contains("can control")
+        };
+        assert!(grants_control(None, false));
+        assert!(!grants_control(Some("/a"), false));
+        assert_eq!(grants_control(None, true), !HAS_USER_LOOKUP);
     }
 
     #[test]

@@ -1,7 +1,11 @@
 //! The agent's HTTP port, and the data that its clients can read.
 
+use std::path::Path;
+
+use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tracing::info;
+use zeroize::Zeroizing;
 
 use crate::daemon::config::options::Options;
 use crate::daemon::config::secret_files;
@@ -11,6 +15,7 @@ use crate::listen::Listener;
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_core::node::Node;
 use fyrd_runtime::address;
+use fyrd_runtime::blocking;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::KEY_USAGE_LIMIT;
 use fyrd_runtime::members::list_trust::User;
@@ -81,12 +86,43 @@ pub struct HttpListener {
 }
 
 impl HttpListener {
-    /// Starts to answer requests with the data of this agent.
-    pub fn serve(self, agent: &Agent) {
+    /// Starts to answer requests with the data of this agent. Returns the token, if there is one.
+    pub fn serve(self, agent: &Agent) -> Option<HttpToken> {
+        let auth = watch::Sender::new(self.access_control);
         spawn_local(supervise(
             "the HTTP server",
-            http::serve(self.listener, agent.clone(), self.access_control),
+            http::serve(self.listener, agent.clone(), auth.clone()),
         ));
+        let file = agent.0.options.borrow().http_token_file.clone();
+        (!file.is_empty()).then_some(HttpToken { file, auth })
+    }
+}
+
+/// The token of a running HTTP server. A reload can replace it, but never remove it.
+#[derive(Debug)]
+pub struct HttpToken {
+    file: String,
+    auth: watch::Sender<Auth>,
+}
+
+impl HttpToken {
+    /// Reads the token's file again. `None` if it has no valid token, of which the reload's dry run warns; if it is a
+    /// pipe, which cannot be read twice; or if the new `options` no longer name it, which takes a restart.
+    pub async fn reread(&self, options: &Options) -> Option<Zeroizing<String>> {
+        if options.http_token_file != self.file {
+            return None;
+        }
+        let file = self.file.clone();
+        let read = blocking::run(move || {
+            let is_file = Path::new(&file).is_file();
+            is_file.then(|| secret_files::read_token(&file).ok()).flatten()
+        });
+        read.await.ok()?
+    }
+
+    /// Requires this token from now on. If it is a new one, closes all connections and returns true.
+    pub fn replace(&self, token: Zeroizing<String>) -> bool {
+        self.auth.send_if_modified(|auth| auth.replace_token(token))
     }
 }
 

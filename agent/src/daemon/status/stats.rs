@@ -12,6 +12,8 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use crate::checks::{self, State as CheckState};
 use crate::daemon::AgentState;
 use crate::daemon::encryption::encryption_step_warning_for_keys;
+use crate::events::handlers::by_label;
+use crate::events::label::program_name;
 use crate::rpc::server::{Group, Pairs, Text};
 use crate::rpc::stats::{self, Stat};
 use fyrd_core::node::{Node, Reach, Reachability};
@@ -27,9 +29,10 @@ use fyrd_runtime::members::reach;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::snapshot::{State, Status};
 
-/// Collects all groups of statistics that `fyrd info` shows.
-pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
-    let AgentState { driver, handlers, .. } = agent;
+/// Collects all groups of statistics that `fyrd info` shows. Commands can contain secrets, so only their programs are
+/// named unless `shows_commands`.
+pub(crate) async fn collect(agent: &AgentState, shows_commands: bool) -> Pairs<&'static str, Group> {
+    let driver = &agent.driver;
     let ports = agent.relay_port_count;
     let read = driver.read_with_list_trust(move |node| {
         let groups = (
@@ -69,7 +72,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         ("runtime", runtime_group()),
         (stats::ENCRYPTED.group, serf_group(&stats, is_encrypted)),
         (stats::TAGS, group_from_map(tags)),
-        ("event_handlers", group_from_map(handlers.scripts_by_filter())),
+        ("event_handlers", scripts_group(agent, shows_commands)),
         (stats::FYRD, fyrd_group(agent, reachability.as_ref())),
     ]);
 
@@ -92,14 +95,14 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
     };
     add_filled(stats::ENCRYPTION, encryption);
     add_filled("gateway", gateway);
-    add_filled("handlers", group_from_map(handlers.statistics()));
+    add_filled("handlers", handlers_group(agent, shows_commands));
     add_filled(
         "checks",
         agent.checks.reports().iter().map(health_check_entry).collect(),
     );
     add_filled("site_links", site_links);
     add_filled("refused", refused_traffic_group(&counters, &stats));
-    add_filled("templates", group_from_map(agent.templates.reports()));
+    add_filled("templates", templates_group(agent, shows_commands));
 
     let others = [counters.datagrams_mislabelled, counters.streams_mislabelled];
     if !agent.label.is_empty() || others != [0, 0] {
@@ -141,6 +144,35 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         groups.add(stats::SNAPSHOT_STATE.group, snapshot_group(&watch.status()));
     }
     groups
+}
+
+/// The script of each event filter.
+fn scripts_group(agent: &AgentState, shows_commands: bool) -> Group {
+    let mut scripts = agent.handlers.scripts_by_filter();
+    if !shows_commands {
+        for script in scripts.values_mut() {
+            *script = program_name(script);
+        }
+    }
+    group_from_map(scripts)
+}
+
+/// The counters of each event handler.
+fn handlers_group(agent: &AgentState, shows_commands: bool) -> Group {
+    let statistics = agent.handlers.statistics();
+    if shows_commands {
+        group_from_map(statistics)
+    } else {
+        group_from_map(by_label(&Vec::from_iter(statistics)))
+    }
+}
+
+/// The state of each template.
+fn templates_group(agent: &AgentState, shows_commands: bool) -> Group {
+    let reports = agent.templates.reports().into_iter();
+    reports
+        .map(|(file, report)| (file.into(), report.summary(shows_commands).into()))
+        .collect()
 }
 
 /// The statistics and warnings about the keyring, for an agent that has encryption keys.

@@ -1,5 +1,6 @@
 //! Serves one connection: reads requests, requires the handshake and the token, and closes without losing answers.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use super::Backend;
 use super::auth_throttle::AuthThrottle;
 use super::members::MemberListCache;
 use super::outbox::{Outbox, Reply};
-use super::permissions::{Permissions, is_read_only};
+use super::permissions::{Permissions, denial, is_read_only};
 use super::session::{Next, Session, deny};
 use super::subscriptions::Subscriptions;
 use crate::listen::{Connection, Reader, Slot};
@@ -27,6 +28,9 @@ const RPC_ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum size of an object from an RPC client before its handshake and token. A token is much shorter.
 const RPC_UNADMITTED_FRAME_MAX: usize = 4 * 1024;
+
+/// The maximum size of an object from a read-only client. A filter that lists 1,000 long names fits.
+const RPC_READ_ONLY_FRAME_MAX: usize = 64 * 1024;
 
 /// The time that a refused RPC client gets to read the reason, and the time that a client gets to close the connection
 /// after it made the agent leave.
@@ -212,13 +216,16 @@ impl<B: Backend> Client<B> {
     }
 
     /// Marks the client as admitted once it has any permissions. An admitted client is evicted later than others, and
-    /// may send large requests.
+    /// may send larger requests.
     fn admit_if_authorized(&mut self) {
         if self.is_admitted()
             && let Some(slot) = &self.slot
-            && slot.admit()
         {
-            self.requests.set_limit(MAX_REQUEST_BYTES);
+            slot.admit();
+            self.requests.set_limit(match self.session.permissions() {
+                Permissions::All => MAX_REQUEST_BYTES,
+                Permissions::Read | Permissions::None => RPC_READ_ONLY_FRAME_MAX,
+            });
         }
     }
 
@@ -234,9 +241,12 @@ impl<B: Backend> Client<B> {
         };
         let body = self.read_body(&command).await;
 
-        if !self.session.has_handshake() && command != "handshake" {
-            reply.refuse("Handshake required").await?;
-            return Ok(Next::Close("Handshake required".into()));
+        if !self.session.has_handshake() {
+            if command != "handshake" {
+                reply.refuse("Handshake required").await?;
+                return Ok(Next::Close("Handshake required".into()));
+            }
+            self.session.user = self.requests.get_ref().user();
         }
         if self.session.permissions() == Permissions::None && command != "handshake" && command != "auth" {
             warn!(target: "agent.ipc", "Client sending commands before auth");
@@ -245,16 +255,27 @@ impl<B: Backend> Client<B> {
             return body.map(|_| Next::Continue);
         }
 
+        if let Err(problem) = &body
+            && self.session.has_handshake()
+            && self.session.permissions() == Permissions::Read
+        {
+            // Such a request is probably too large. The connection ends, so a surplus body does no harm.
+            let none = BTreeMap::<(), ()>::new();
+            let reason = format!("Invalid request from a read-only client: {problem}");
+            // An error means that the client is gone.
+            let _ = reply.send(&reason, Some(&none)).await;
+        }
+
         let request = Request::decode(&command, &body?).map_err(|error| format!("decode failed: {error}"))?;
         let Some(request) = request else {
             reply.refuse(UNSUPPORTED_COMMAND).await?;
             return Ok(Next::Close(format!("command '{command}' not recognized").into()));
         };
 
-        if let Permissions::Read(socket) = self.session.permissions()
-            && !is_read_only(&request)
-        {
-            deny(&reply, &request, socket).await?;
+        if self.session.permissions() == Permissions::Read && !is_read_only(&request) {
+            let Session { origin, user, .. } = &self.session;
+            warn!(target: "agent.ipc", "Refused '{command}' from read-only client {} ({user})", self.peer);
+            deny(&reply, &request, denial(origin)).await?;
             return Ok(Next::Continue);
         }
 

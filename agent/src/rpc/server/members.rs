@@ -3,14 +3,22 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use regex::Regex;
 
+use crate::cpu_time;
 use crate::rpc::types::{Coordinate, CoordinateResponse, Member, MembersFilteredRequest, MembersResponse};
-use fyrd_core::re2;
+use fyrd_core::re2::{self, Budget, Refusal};
 use fyrd_core::serf;
 use fyrd_core::wire::{TAGS_MAX, WireCoordinate};
 use fyrd_runtime::problem::Problem;
+
+/// The CPU time that one filter may take to match the members. The budget for compiling does not bound it, because it
+/// grows with the cluster.
+const FILTER_MATCH_TIME_MAX: Duration = Duration::from_millis(100);
+
+const FILTER_TOO_EXPENSIVE: &str = "The member filter is too expensive: use fewer or shorter patterns, smaller repetition counts, or no (?i)";
 
 /// The encoded list of all members, which all clients share.
 #[derive(Default)]
@@ -39,6 +47,8 @@ pub(super) struct MemberFilter {
     name: Option<Regex>,
     status: Option<Regex>,
     tags: Vec<(String, Regex)>,
+    /// The CPU time that is left for matching.
+    time_left: Duration,
 }
 
 impl MemberFilter {
@@ -46,22 +56,45 @@ impl MemberFilter {
         if request.tags.len() > TAGS_MAX {
             return Err(format!("Too many tag patterns: at most {} are allowed", TAGS_MAX).into());
         }
-        let optional = |pattern: &String| match pattern.as_str() {
+        let mut budget = Budget::for_member_filter();
+        let mut optional = |pattern: &str| match pattern {
             "" => Ok(None),
-            pattern => compile_anchored(pattern).map(Some),
+            pattern => compile_anchored(pattern, &mut budget).map(Some),
         };
+        let name = optional(&request.name)?;
+        let status = optional(&request.status)?;
         let tags = request
             .tags
             .iter()
-            .map(|(tag, pattern)| Ok((tag.clone(), compile_anchored(pattern)?)));
+            .map(|(tag, pattern)| Ok((tag.clone(), compile_anchored(pattern, &mut budget)?)));
         Ok(MemberFilter {
-            name: optional(&request.name)?,
-            status: optional(&request.status)?,
+            name,
+            status,
             tags: tags.collect::<Result<_, Problem>>()?,
+            time_left: FILTER_MATCH_TIME_MAX,
         })
     }
 
-    pub(super) fn matches(&self, member: &serf::Member) -> bool {
+    /// The members that match. Fails if the filter has used up its CPU time.
+    pub(super) fn select(
+        &mut self,
+        members: Vec<Arc<serf::Member>>,
+    ) -> Result<Vec<Arc<serf::Member>>, Problem> {
+        let deadline = cpu_time::of_thread() + self.time_left;
+        let mut selected = Vec::new();
+        for member in members {
+            if self.time_left.is_zero() {
+                return Err(FILTER_TOO_EXPENSIVE.into());
+            }
+            if self.matches(&member) {
+                selected.push(member);
+            }
+            self.time_left = deadline.saturating_sub(cpu_time::of_thread());
+        }
+        Ok(selected)
+    }
+
+    fn matches(&self, member: &serf::Member) -> bool {
         let matches = |pattern: &Option<Regex>, text: &str| {
             pattern.as_ref().is_none_or(|pattern| pattern.is_match(text))
         };
@@ -75,8 +108,13 @@ impl MemberFilter {
     }
 }
 
-fn compile_anchored(pattern: &str) -> Result<Regex, Problem> {
-    re2::whole(pattern).map_err(|error| format!("Failed to compile regex: {error}").into())
+fn compile_anchored(pattern: &str, budget: &mut Budget) -> Result<Regex, Problem> {
+    budget
+        .compile(&re2::anchor(pattern))
+        .map_err(|refusal| match refusal {
+            Refusal::Malformed(error) => format!("Failed to compile regex: {error}").into(),
+            Refusal::TooMuch => FILTER_TOO_EXPENSIVE.into(),
+        })
 }
 
 pub(super) fn members_response<'a>(members: impl Iterator<Item = &'a Arc<serf::Member>>) -> MembersResponse {
@@ -142,6 +180,41 @@ mod tests {
             protocol: [1, 5, 2],
             delegate: [2, 5, 5],
         })
+    }
+
+    fn select_by_name(pattern: &str, name: impl Fn(u32) -> String) -> Result<usize, Problem> {
+        let member = |n| member(&name(n), RawAddr::V4([127, 0, 0, 1]), MemberStatus::Alive, &[]);
+        let request = MembersFilteredRequest {
+            name: pattern.to_owned(),
+            ..MembersFilteredRequest::default()
+        };
+        let mut filter = MemberFilter::new(&request).unwrap();
+        // This build is several times slower than a release.
+        filter.time_left *= 3;
+        filter
+            .select((0..3000).map(member).collect())
+            .map(|found| found.len())
+    }
+
+    #[test]
+    fn a_list_of_1000_names_selects_them_among_3000_members() {
+        let name = |n| format!("web-{n:04}-eu-west");
+        let names = Vec::from_iter((0..1000).map(|n| name(3 * n))).join("|");
+        assert_eq!(select_by_name(&names, name), Ok(1000));
+        assert_eq!(select_by_name(&format!("({names})"), name), Ok(1000));
+    }
+
+    #[test]
+    fn a_filter_that_is_slow_to_match_is_refused() {
+        // Each name leads the automaton to new states, each with thousands of alternatives.
+        let name = |n: u32| {
+            format!(
+                "{:0128b}",
+                u128::from(n).wrapping_mul(0x9e3779b97f4a7c15f39cc0605cedc835)
+            )
+        };
+        let pattern = "([01]*1[01]{20}([01]?){5000}x)";
+        assert_eq!(select_by_name(pattern, name), Err(FILTER_TOO_EXPENSIVE.into()));
     }
 
     #[test]

@@ -105,8 +105,8 @@ pub trait Backend: Clone + 'static {
     async fn set_tags(&self, set: Tags, delete: Vec<String>) -> Result<(), Problem>;
     /// Ends a drain once the checks pass, or after `timeout`. In the second case, the error names the failing checks.
     async fn end_drain(&self, timeout: Duration) -> Result<(), Problem>;
-    /// The agent's statistics, in groups.
-    async fn stats(&self) -> Pairs<&'static str, Group>;
+    /// The agent's statistics, in groups. They contain the commands of handlers and templates only if `shows_commands`.
+    async fn stats(&self, shows_commands: bool) -> Pairs<&'static str, Group>;
     /// The members whose last acknowledgement was relayed, each with its relay.
     async fn relayed_acks(&self) -> BTreeMap<String, String>;
     /// Tests the network path to other hosts.

@@ -1,30 +1,59 @@
-//! The permissions of an RPC client. They depend on the socket that the client connected to, and on its token.
+//! The permissions of an RPC client. They depend on the socket that the client connected to, on its user, and on its
+//! token.
 
 use crate::events::filter::EventFilter;
-use crate::listen::Origin;
+use crate::listen::{Origin, User};
 use crate::rpc::types::Request;
 
-/// The requests that a client may make.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Permissions<'a> {
+/// The requests that a client may make. Each level includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Permissions {
     /// The client may only send the handshake and a token.
     None,
-    /// The client may also read what every user of the host may know. The string is the path of the admin socket.
-    Read(&'a str),
+    /// The client may also read what every user of the host may know.
+    Read,
     All,
 }
 
-impl<'a> Permissions<'a> {
+impl Permissions {
     /// The permissions of a client that has sent no token. `has_token` is true if the agent has a token.
-    pub fn of(origin: &'a Origin, has_token: bool) -> Permissions<'a> {
+    pub fn of(origin: &Origin, user: &User, has_token: bool) -> Permissions {
         match origin {
             Origin::AdminSocket => Permissions::All,
-            Origin::SoleSocket if !has_token => Permissions::All,
-            // The token keeps other hosts out. Users of this host may read with and without a token.
-            Origin::Local(socket) => Permissions::Read(socket),
-            Origin::Remote(socket) if !has_token => Permissions::Read(socket),
+            Origin::SoleSocket if !has_token => Permissions::of_user(user),
+            // The token keeps other hosts out. Users of this host may read with and without a token. Root gets no more,
+            // because containers on the host's network share its user ID.
+            Origin::Local(_) => Permissions::Read,
+            Origin::Remote(_) if !has_token => Permissions::Read,
             Origin::SoleSocket | Origin::Remote(_) => Permissions::None,
         }
+    }
+
+    /// The permissions where the user decides: at a port without a token, and with the token of the event handlers,
+    /// which every program that they start inherits.
+    pub fn of_user(user: &User) -> Permissions {
+        if user.is_untrusted() {
+            Permissions::Read
+        } else {
+            Permissions::All
+        }
+    }
+}
+
+/// The error for a request that a read-only client may not make. It says how to get full access.
+pub(super) fn denial(origin: &Origin) -> String {
+    match origin {
+        Origin::Local(socket) | Origin::Remote(socket) => format!(
+            "Permission denied: run fyrd as root or as a member of the group that owns {socket}, or pass the \
+             agent's token (rpc_auth)"
+        ),
+        _ if cfg!(windows) => "Permission denied: run fyrd on the agent's host, as an administrator or under the \
+            agent's account. To admit other clients, set rpc_auth, and give the token to all clients and handlers"
+            .to_owned(),
+        // A token alone would lock out handlers and readers.
+        _ => "Permission denied: run fyrd as root or as the agent's user, on the agent's host. To admit other users, \
+            set rpc_socket and add them to the agent's group; Serf's clients and remote clients also need rpc_auth"
+            .to_owned(),
     }
 }
 
@@ -76,22 +105,23 @@ mod tests {
     use crate::rpc::types::{PingRequest, StreamRequest};
 
     #[test]
-    fn permissions_without_a_token_depend_on_the_clients_origin() {
+    fn permissions_without_a_token_depend_on_the_clients_origin_and_user() {
+        use Permissions::{All, None, Read};
         let socket: Rc<str> = "/a".into();
-        for (origin, without, with) in [
-            (Origin::SoleSocket, Permissions::All, Permissions::None),
-            (Origin::AdminSocket, Permissions::All, Permissions::All),
-            (
-                Origin::Local(socket.clone()),
-                Permissions::Read("/a"),
-                Permissions::Read("/a"),
-            ),
-            (Origin::Remote(socket), Permissions::Read("/a"), Permissions::None),
+        for (origin, user, without, with) in [
+            (Origin::SoleSocket, User::Unchecked, All, None),
+            (Origin::SoleSocket, User::Trusted, All, None),
+            (Origin::SoleSocket, User::Other("1".to_owned()), Read, None),
+            (Origin::SoleSocket, User::Unknown, Read, None),
+            (Origin::AdminSocket, User::Unchecked, All, All),
+            (Origin::Local(socket.clone()), User::Trusted, Read, Read),
+            (Origin::Remote(socket), User::Trusted, Read, None),
         ] {
+            let permissions = |has_token| Permissions::of(&origin, &user, has_token);
             assert_eq!(
-                (Permissions::of(&origin, false), Permissions::of(&origin, true)),
+                (permissions(false), permissions(true)),
                 (without, with),
-                "{origin:?}"
+                "{origin:?} {user:?}"
             );
         }
     }

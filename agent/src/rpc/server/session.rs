@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use subtle::ConstantTimeEq;
@@ -15,13 +14,12 @@ use super::outbox::{RPC_WRITE_TIMEOUT, Reply, encode_body};
 use super::permissions::Permissions;
 use super::subscriptions::Subscriptions;
 use super::{Backend, keys};
-use crate::listen::Origin;
+use crate::listen::{Origin, User};
 use crate::rpc::types::{
     AuthRequest, CountedMembers, ForceLeaveFailedResponse, HandlersResponse, HandshakeRequest, IPC_VERSION,
     JoinRequest, JoinResponse, MembersFilteredRequest, MembersLongResponse, MembersResponse, PingResponse,
     RelayedAcksResponse, Request,
 };
-use fyrd_core::serf::Member;
 use fyrd_core::serf::keyring::KeyOp;
 use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::problem::Problem;
@@ -43,21 +41,19 @@ pub(super) struct Session<B> {
     /// The key rotation that this client has started. It ends with the connection.
     pub rotation: Option<Rotation>,
     has_handshake: bool,
-    authenticated: bool,
+    /// The permissions that the client's tokens have granted.
+    granted: Permissions,
     /// The client's address.
     source: String,
-    origin: Origin,
+    pub origin: Origin,
+    /// The client's user, from the handshake on.
+    pub user: User,
     auth_throttle: AuthThrottle,
     member_cache: Rc<MemberListCache>,
 }
 
-/// Refuses a request that only clients of the admin socket may make. `socket` is its path. For some commands, clients
-/// wait for a body even with an error.
-pub(super) async fn deny(reply: &Reply, request: &Request, socket: &str) -> Result<(), Problem> {
-    let reason = format!(
-        "Permission denied: run fyrd as root or as a member of the group that owns {socket}, or pass the agent's \
-         token (rpc_auth)"
-    );
+/// Refuses a request of a read-only client. For some commands, clients wait for a body even with an error.
+pub(super) async fn deny(reply: &Reply, request: &Request, reason: String) -> Result<(), Problem> {
     match request {
         Request::Join(_)
         | Request::ForceLeaveFailed(_)
@@ -113,9 +109,10 @@ impl<B: Backend> Session<B> {
             subscriptions,
             rotation: None,
             has_handshake: false,
-            authenticated: false,
+            granted: Permissions::None,
             source,
             origin,
+            user: User::Unknown,
             auth_throttle,
             member_cache,
         }
@@ -127,12 +124,9 @@ impl<B: Backend> Session<B> {
     }
 
     /// The requests that the client may make.
-    pub fn permissions(&self) -> Permissions<'_> {
-        if self.authenticated {
-            Permissions::All
-        } else {
-            Permissions::of(&self.origin, self.backend.rpc_auth().is_some())
-        }
+    pub fn permissions(&self) -> Permissions {
+        let has_token = self.backend.rpc_auth().is_some();
+        Permissions::of(&self.origin, &self.user, has_token).max(self.granted)
     }
 
     pub async fn perform(&mut self, reply: &Reply, request: Request) -> Result<Next, Problem> {
@@ -142,6 +136,7 @@ impl<B: Backend> Session<B> {
             reply.outbox.flush().await?;
         }
 
+        let has_full_access = self.permissions() == Permissions::All;
         let backend = &self.backend;
         let subscriptions = &mut self.subscriptions;
         match request {
@@ -171,7 +166,7 @@ impl<B: Backend> Session<B> {
                 reply.acknowledge(result).await?;
             }
             Request::Stats => {
-                let stats = encode_body(&backend.stats().await)?;
+                let stats = encode_body(&backend.stats(has_full_access).await)?;
                 reply.outbox.answer_encoded(reply.seq, &stats).await?;
             }
             Request::Handlers => {
@@ -251,26 +246,28 @@ impl<B: Backend> Session<B> {
         }
 
         let presented = body.auth_key.as_bytes();
-        let expected = self
-            .backend
-            .rpc_auth()
-            .unwrap_or_default()
-            .as_bytes()
-            .ct_eq(presented);
-        let handlers = self
-            .backend
-            .handlers_token()
-            .map(|token| token.as_bytes().ct_eq(presented));
-        if !bool::from(handlers.map_or(expected, |handlers| expected | handlers)) {
+        let is_presented = |token: &str| bool::from(token.as_bytes().ct_eq(presented));
+        let is_agents = is_presented(self.backend.rpc_auth().unwrap_or_default());
+        let is_handlers = self.backend.handlers_token().is_some_and(is_presented);
+        if !is_agents && !is_handlers {
             let source = &self.source;
             let count = self.auth_throttle.record_failure(&self.source);
             warn!(target: "agent.ipc", "Wrong token from {source} (count: {count})");
             return reply.refuse("Invalid authentication token").await;
         }
 
-        self.auth_throttle.reset(&self.source);
-        // An empty token is accepted, but grants no permissions.
-        self.authenticated |= !presented.is_empty();
+        let granted = if is_handlers {
+            Permissions::of_user(&self.user)
+        } else if presented.is_empty() {
+            Permissions::None
+        } else {
+            Permissions::All
+        };
+        // A token that grants less must not let its holder go on guessing the agent's.
+        if granted != Permissions::Read {
+            self.auth_throttle.reset(&self.source);
+        }
+        self.granted = self.granted.max(granted);
         reply.acknowledge(Ok(())).await
     }
 
@@ -290,17 +287,19 @@ impl<B: Backend> Session<B> {
             return self.list_members(reply).await;
         }
         let wants_inherited = filter.inherited;
-        match MemberFilter::new(filter) {
-            Ok(filter) => {
-                let matching = |members: Vec<Arc<Member>>| {
-                    members_response(members.iter().filter(|member| filter.matches(member)))
-                };
-                if !wants_inherited {
-                    return reply.answer(&matching(self.backend.members().await)).await;
-                }
-                let (members, inherited) = self.backend.counted_members().await;
-                let members = matching(members).members;
-                let inherited = matching(inherited).members;
+        let (members, inherited) = if wants_inherited {
+            self.backend.counted_members().await
+        } else {
+            (self.backend.members().await, Vec::new())
+        };
+
+        let selected = MemberFilter::new(filter).and_then(|mut filter| {
+            let mut select = |members| filter.select(members).map(|found| members_response(found.iter()));
+            Ok((select(members)?, select(inherited)?))
+        });
+        match selected {
+            Ok((members, _)) if !wants_inherited => reply.answer(&members).await,
+            Ok((MembersResponse { members }, MembersResponse { members: inherited })) => {
                 reply.answer(&CountedMembers { inherited, members }).await
             }
             Err(problem) => {
@@ -311,17 +310,16 @@ impl<B: Backend> Session<B> {
     }
 
     async fn members_long(&self, reply: &Reply, filter: &MembersFilteredRequest) -> Result<(), Problem> {
-        let filter = match MemberFilter::new(filter) {
-            Ok(filter) => filter,
+        let members = self.backend.members().await;
+        let known = members.len();
+        let selected = MemberFilter::new(filter).and_then(|mut filter| filter.select(members));
+        let members = match selected {
+            Ok(members) => members,
             Err(problem) => {
                 let none = MembersLongResponse::default();
                 return reply.send(&problem.to_string(), Some(&none)).await;
             }
         };
-
-        let mut members = self.backend.members().await;
-        let known = members.len();
-        members.retain(|member| filter.matches(member));
         let all_match = members.len() == known;
 
         let reports = self.backend.survey(&members).await;

@@ -1,7 +1,7 @@
 //! The event streams, the log monitor and the queries of one client. Each subscription has a task, which ends with the
 //! client.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use tokio::sync::oneshot;
@@ -57,7 +57,8 @@ impl Subscriptions {
         if self.streams.contains_key(&reply.seq) {
             return reply.refuse("Stream with given sequence exists").await;
         }
-        let filters = EventFilter::parse_list(filters);
+        // Without repetitions, the filters of a read-only client take next to no memory and time.
+        let filters = Vec::from_iter(BTreeSet::from_iter(EventFilter::parse_list(filters)));
         if !filters.iter().all(EventFilter::is_valid) {
             return reply.refuse("Invalid event filter").await;
         }

@@ -156,7 +156,7 @@ impl Backend for FakeAgent {
         Ok(())
     }
 
-    async fn stats(&self) -> Pairs<&'static str, Group> {
+    async fn stats(&self, _shows_commands: bool) -> Pairs<&'static str, Group> {
         let agent = Pairs::from_iter([("name".into(), "n1".into())]);
         Pairs::from_iter([("agent", agent), ("tags", Pairs::from_iter([]))])
     }

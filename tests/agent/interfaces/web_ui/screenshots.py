@@ -30,13 +30,15 @@ class Agent:
         self.binary = binary
         self.directory = directory
         self.rpc = config["rpc_addr"]
+        self.network = network
         directory.mkdir()
         (directory / "config.json").write_text(json.dumps(config))
         with network.entered():
             self.process = subprocess.Popen([binary, "agent", "-config-file=config.json"], cwd=directory, stdout=subprocess.DEVNULL)
 
     def cli(self, command: str, *args: str) -> None:
-        subprocess.run([str(self.binary), command, f"-rpc-addr={self.rpc}", *args], check=True)
+        with self.network.entered():
+            subprocess.run([str(self.binary), command, f"-rpc-addr={self.rpc}", *args], check=True)
 
     def close(self) -> None:
         self.process.kill()

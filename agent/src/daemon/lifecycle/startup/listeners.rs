@@ -4,6 +4,7 @@ use tracing::{info, warn};
 
 use crate::daemon::Agent;
 use crate::daemon::log::console::Console;
+use crate::daemon::servers::admin_socket;
 use crate::daemon::servers::dns::DnsListener;
 use crate::daemon::servers::http::HttpListener;
 use crate::daemon::setup::Setup;
@@ -12,13 +13,20 @@ use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_runtime::address;
 use fyrd_runtime::problem::Problem;
 
-pub(super) async fn listen_for_rpc(text: &str, socket: Option<&str>) -> Result<Listener, Problem> {
-    let listener = match text.strip_prefix(UNIX_PREFIX) {
+pub(super) async fn listen_for_rpc(setup: &Setup) -> Result<Listener, Problem> {
+    let options = &setup.options;
+    let mut listener = match options.rpc_addr.strip_prefix(UNIX_PREFIX) {
         Some(path) => Listener::unix(path)?,
-        None => listen_for_rpc_on_tcp(text).await?,
+        None => listen_for_rpc_on_tcp(&options.rpc_addr).await?,
     };
-    match socket {
-        Some(path) => listener.with_admin_socket(path),
+
+    if admin_socket::depends_on_user(options, setup.driver.endpoint.keyring.is_some())
+        && let Err(error) = listener.look_up_users()
+    {
+        warn!(target: "agent.ipc", "{}", admin_socket::failed_lookup_warning(&error));
+    }
+    match admin_socket::socket_path(options) {
+        Some(path) => listener.with_admin_socket(&path),
         None => Ok(listener),
     }
 }

@@ -24,7 +24,6 @@ use super::{first_checks, predecessor};
 use crate::daemon::discovery::mdns::Discovery;
 use crate::daemon::event_loop::{self, EventLoop};
 use crate::daemon::log::console::Console;
-use crate::daemon::servers::admin_socket;
 use crate::daemon::servers::dns::DnsListener;
 use crate::daemon::servers::http::HttpListener;
 use crate::daemon::setup::Setup;
@@ -128,12 +127,9 @@ async fn open_components(
         .transpose()
         .map_err(|problem| problem.about("Error starting mDNS listener"))?;
 
-    let rpc = listen_for_rpc(
-        &setup.options.rpc_addr,
-        admin_socket::socket_path(&setup.options).as_deref(),
-    )
-    .await
-    .map_err(|problem| problem.about("Error starting RPC listener"))?;
+    let rpc = listen_for_rpc(setup)
+        .await
+        .map_err(|problem| problem.about("Error starting RPC listener"))?;
     let http = listen_for_http(setup, console).await?;
     let dns = listen_for_dns(setup, console).await?;
 
@@ -166,7 +162,7 @@ fn snapshot_error(error: OpenError) -> Problem {
 async fn spawn_tasks(
     parts: OpenedComponents,
     setup: &mut Setup,
-    reload: Reloader,
+    mut reload: Reloader,
     signals: Signals,
     console: &Console,
 ) -> Result<RunningAgent, Problem> {
@@ -200,7 +196,7 @@ async fn spawn_tasks(
         server::serve(parts.rpc, agent.clone()),
     ));
     if let Some(http) = parts.http {
-        http.serve(&agent);
+        reload.http_token = http.serve(&agent);
     }
     if let Some(dns) = parts.dns {
         dns.serve(&agent);

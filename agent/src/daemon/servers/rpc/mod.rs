@@ -150,8 +150,8 @@ impl Backend for Agent {
         self.0.tags.end_drain(&self.0.checks, timeout).await
     }
 
-    async fn stats(&self) -> Pairs<&'static str, Group> {
-        stats::collect(&self.0).await
+    async fn stats(&self, shows_commands: bool) -> Pairs<&'static str, Group> {
+        stats::collect(&self.0, shows_commands).await
     }
 
     async fn relayed_acks(&self) -> BTreeMap<String, String> {

@@ -1,12 +1,12 @@
-//! The statistics of event handlers in metrics.
+//! The statistics of event handlers without their commands, for metrics and read-only clients.
 
 use std::collections::BTreeMap;
 
-use crate::events::handlers::HandlerStatistics;
+use super::HandlerStatistics;
 use crate::events::label::label;
 
 /// The statistics of handlers by label. Handlers with the same label are added up.
-pub(super) fn by_label(handlers: &[(String, HandlerStatistics)]) -> BTreeMap<String, HandlerStatistics> {
+pub(crate) fn by_label(handlers: &[(String, HandlerStatistics)]) -> BTreeMap<String, HandlerStatistics> {
     let mut sums: BTreeMap<String, HandlerStatistics> = BTreeMap::new();
     for (text, statistics) in handlers {
         let sum = sums.entry(label(text)).or_default();

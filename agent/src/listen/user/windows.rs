@@ -1,0 +1,73 @@
+//! Finds a socket's process in the system's table of TCP sockets, and the account in that process's access token.
+
+use std::io;
+use std::net::SocketAddr;
+
+use netstat2::{AddressFamilyFlags, ProtocolFlags, ProtocolSocketInfo, TcpState};
+use winsafe::{HPROCESS, SysResult, TokenInfo, co};
+
+use super::{Socket, User, canonical};
+
+/// The socket with these addresses. A listener has the remote port 0.
+pub(super) fn find_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Socket>> {
+    // The table has no scope IDs.
+    let is_same = |listed: SocketAddr, wanted: SocketAddr| {
+        canonical(listed).ip() == wanted.ip() && listed.port() == wanted.port()
+    };
+    let family = match local {
+        SocketAddr::V4(_) => AddressFamilyFlags::IPV4,
+        SocketAddr::V6(_) => AddressFamilyFlags::IPV6,
+    };
+
+    for socket in netstat2::get_sockets_info(family, ProtocolFlags::TCP).map_err(io::Error::other)? {
+        let ProtocolSocketInfo::Tcp(tcp) = socket.protocol_socket_info else {
+            continue;
+        };
+        // The remote address of a listener is undefined.
+        let has_remote = if tcp.state == TcpState::Listen {
+            remote.port() == 0
+        } else {
+            is_same((tcp.remote_addr, tcp.remote_port).into(), remote)
+        };
+        if !has_remote || !is_same((tcp.local_addr, tcp.local_port).into(), local) {
+            continue;
+        }
+
+        let owner = match socket.associated_pids[..] {
+            // A closed socket has the process ID 0.
+            [process] if process != 0 => owner(process).map_err(io::Error::other)?,
+            _ => User::Unknown,
+        };
+        let is_connected = matches!(
+            tcp.state,
+            TcpState::Established | TcpState::FinWait1 | TcpState::FinWait2
+        );
+        return Ok(Some(Socket { owner, is_connected }));
+    }
+    Ok(None)
+}
+
+fn owner(process_id: u32) -> SysResult<User> {
+    let process = HPROCESS::OpenProcess(co::PROCESS::QUERY_LIMITED_INFORMATION, false, process_id)?;
+    let client = account(&process)?;
+    if client == account(&HPROCESS::GetCurrentProcess())? || is_elevated(&process)? {
+        Ok(User::Trusted)
+    } else {
+        Ok(User::Other(client))
+    }
+}
+
+/// The SID of the account under which a process runs.
+fn account(process: &HPROCESS) -> SysResult<String> {
+    let token = process.OpenProcessToken(co::TOKEN::QUERY)?;
+    let TokenInfo::User(user) = token.GetTokenInformation(co::TOKEN_INFORMATION_CLASS::User)? else {
+        return Err(co::ERROR::INVALID_DATA);
+    };
+    winsafe::ConvertSidToStringSid(user.User.Sid().ok_or(co::ERROR::INVALID_SID)?)
+}
+
+fn is_elevated(process: &HPROCESS) -> SysResult<bool> {
+    let token = process.OpenProcessToken(co::TOKEN::QUERY)?;
+    let elevation = token.GetTokenInformation(co::TOKEN_INFORMATION_CLASS::Elevation)?;
+    Ok(matches!(elevation, TokenInfo::Elevation(elevation) if elevation.TokenIsElevated()))
+}
