@@ -94,11 +94,7 @@ fn push(to: SocketAddr, nodes: Vec<PushNodeState<'_>>) -> Option<()> {
 }
 
 fn write_store(path: &Path, hub: SocketAddr, runtime: &tokio::runtime::Runtime) {
-    let settings = SnapshotConfig {
-        path: path.to_owned(),
-        node: "subject".to_owned(),
-        forget_left_members: true,
-    };
+    let settings = SnapshotConfig::new(path, "subject");
     let now = fyrd_runtime::driver::unix_time();
     let (_, mut recorder) = snapshot::open(settings, now).expect("a store");
     let meta = meta();

@@ -53,11 +53,7 @@ fn run<T>(future: impl Future<Output = T>) -> T {
 }
 
 fn open(path: &Path) -> (Loaded, Recorder) {
-    let settings = SnapshotConfig {
-        path: path.to_owned(),
-        node: "a".to_owned(),
-        forget_left_members: true,
-    };
+    let settings = SnapshotConfig::new(path, "a");
     let now = Time::from_nanos(1_700_000_000_000_000_000);
     snapshot::open(settings, now).expect("a snapshot")
 }

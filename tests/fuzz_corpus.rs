@@ -513,11 +513,7 @@ fn snapshots() -> Vec<Vec<u8>> {
 fn logs() -> Vec<Vec<u8>> {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("snapshot");
-    let config = || fyrd_runtime::snapshot::SnapshotConfig {
-        path: path.clone(),
-        node: "a".to_owned(),
-        forget_left_members: true,
-    };
+    let config = || fyrd_runtime::snapshot::SnapshotConfig::new(&path, "a");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");
     let mut seeds = Vec::new();

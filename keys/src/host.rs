@@ -23,7 +23,7 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::cipher::TAG_LEN;
-use crate::replace::{Access, ReplaceError, replace_bytes, retry_while_held, sweep};
+use crate::replace::{self, Access, ReplaceError, replace_bytes, retry_while_held, sweep};
 use crate::text::Text;
 
 type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
@@ -122,6 +122,51 @@ impl HostKey {
     /// Generates a new key pair and saves it next to the keyring. The old one is discarded.
     pub fn replace(keyring: &Path) -> Result<HostKey, HostFileError> {
         HostKey::create(&sibling_path(keyring, ".host-key"), [])
+    }
+
+    /// Moves the key pair next to the keyring out of the way, for the day that the node with this name returns.
+    ///
+    /// # Errors
+    /// If the file cannot be renamed.
+    pub fn set_aside(keyring: &Path, node: &str) -> io::Result<()> {
+        retry_while_held(|| fs::rename(sibling_path(keyring, ".host-key"), set_aside_path(keyring, node)))
+    }
+
+    /// Puts back the key pair that was [set aside](HostKey::set_aside) for this name. Returns false if there is none.
+    ///
+    /// # Errors
+    /// If the file cannot be renamed.
+    pub fn restore(keyring: &Path, node: &str) -> Result<bool, HostFileError> {
+        let from = set_aside_path(keyring, node);
+        if !from.exists() {
+            return Ok(false);
+        }
+        retry_while_held(|| fs::rename(&from, sibling_path(keyring, ".host-key")))
+            .and_then(|()| replace::sync_directory(replace::parent(&from)))
+            .map_err(HostFileError::io("rename", &from))?;
+        Ok(true)
+    }
+
+    /// Deletes the key pairs that are [set aside](HostKey::set_aside), except those of these names. Errors are ignored.
+    pub fn discard_set_aside<'a>(keyring: &Path, except: impl IntoIterator<Item = &'a str>) {
+        let kept: Vec<PathBuf> = except
+            .into_iter()
+            .map(|node| set_aside_path(keyring, node))
+            .collect();
+        let prefix = sibling_path(keyring, SET_ASIDE_SUFFIX);
+        let prefix = prefix.file_name().unwrap_or_default().as_encoded_bytes();
+
+        for entry in fs::read_dir(replace::parent(keyring))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let name = entry.file_name();
+            let is_kept = kept.iter().any(|path| path.file_name() == Some(&name));
+            if name.as_encoded_bytes().starts_with(prefix) && !is_kept {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
     }
 
     /// Generates a new key pair and saves it next to the keyring. This one is kept among its
@@ -318,6 +363,16 @@ pub(crate) fn sibling_path(keyring: &Path, suffix: &str) -> PathBuf {
     path.push(suffix);
     path.into()
 }
+
+/// A node name may contain any character, so the file has its hash.
+fn set_aside_path(keyring: &Path, node: &str) -> PathBuf {
+    let hash = Sha256::digest(node)
+        .first_chunk()
+        .map_or(0, |bytes| u64::from_be_bytes(*bytes));
+    sibling_path(keyring, &format!("{SET_ASIDE_SUFFIX}{hash:016x}"))
+}
+
+const SET_ASIDE_SUFFIX: &str = ".host-key.former-";
 
 #[cfg(test)]
 mod tests {

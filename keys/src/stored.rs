@@ -205,12 +205,37 @@ impl StoredKeyring {
         self.copies(KEYRING_FILE).iter().any(|copy| copy.exists())
     }
 
+    /// True if one of these keys opens the keyring; `None` if there is no undamaged copy. This writes nothing, so an agent
+    /// may be using the directory.
+    ///
+    /// # Errors
+    /// If a copy that may hold the newest keyring cannot be read.
+    pub fn opens_with_any(&self, keys: &Keyring) -> Result<Option<bool>, StoredError> {
+        let content = self.read_first_intact(KEYRING_FILE, true)?;
+        let Some((header, block)) = content.as_deref().and_then(split) else {
+            return Ok(None);
+        };
+
+        let slots = self.read_first_intact(SLOTS_FILE, true)?;
+        let slots = slots_for(header, slots.as_deref());
+        let mut unlocked = keys
+            .keys()
+            .filter_map(|key| StorageKey::unlock(key, header, slots));
+        Ok(Some(
+            unlocked.any(|key| open(&key.derived, header, block).is_some()),
+        ))
+    }
+
     /// Reads the keyring, and removes temporary files that a crash has left. `configured` is `None` if no key is
     /// configured.
     ///
     /// # Errors
     /// If a key is configured, and a copy that may hold the newest keyring cannot be read.
     pub fn load(&self, configured: Option<&Key>) -> Result<Found, StoredError> {
+        for name in StoredKeyring::file_names() {
+            sweep(&self.directory.join(name));
+        }
+
         let is_needed = configured.is_some();
         let content = self.read_first_intact(KEYRING_FILE, is_needed)?;
         let slots = self.read_first_intact(SLOTS_FILE, is_needed)?;
@@ -223,10 +248,9 @@ impl StoredKeyring {
             });
         };
 
-        // An older version leaves the slots behind when it replaces the keyring.
-        let slots = slots.as_deref().and_then(split).filter(|(of, _)| *of == header);
+        let slots = slots_for(header, slots.as_deref());
         let opened = configured.and_then(|configured| {
-            let key = StorageKey::unlock(configured, header, slots.map_or(&[], |(_, slots)| slots))?;
+            let key = StorageKey::unlock(configured, header, slots)?;
             let ring = file::parse(&open(&key.derived, header, block)?, Path::new("")).ok()?;
             Some((configured, key, ring))
         });
@@ -294,12 +318,7 @@ impl StoredKeyring {
 
     /// The content of the first undamaged copy of a file.
     fn read_first_intact(&self, name: &str, is_needed: bool) -> Result<Option<Vec<u8>>, StoredError> {
-        let copies = self.copies(name);
-        for copy in &copies {
-            sweep(copy);
-        }
-
-        for path in copies.into_iter().filter(|copy| copy.exists()) {
+        for path in self.copies(name).into_iter().filter(|copy| copy.exists()) {
             match read(&path) {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied && is_needed => {
                     return Err(StoredError::Denied(path));
@@ -343,6 +362,14 @@ impl StoredKeyring {
 
 fn copy_names(name: &str) -> [String; 2] {
     [1, 2].map(|number| format!("{name}-{number}"))
+}
+
+/// The body of a file of slots, if it has this header. An older version leaves the slots behind when it replaces the keyring.
+fn slots_for<'a>(header: &[u8], content: Option<&'a [u8]>) -> &'a [u8] {
+    match content.and_then(split) {
+        Some((of, slots)) if of == header => slots,
+        _ => &[],
+    }
 }
 
 fn slot_key(key: &Key) -> Keyring {
@@ -404,8 +431,9 @@ fn split(content: &[u8]) -> Option<(&[u8], &[u8])> {
 const KEYRING_FILE: &str = ".keyring";
 const SLOTS_FILE: &str = ".keyring-slots";
 
-/// The number of primary keys that open a keyring besides the key that it was first stored under.
-const SLOTS_MAX: usize = 16;
+/// The number of primary keys that open a keyring besides the key that it was first stored under. It lasts
+/// for almost three years of daily rotations, and keeps the file within [`MAX_FILE_LEN`].
+const SLOTS_MAX: usize = 1024;
 
 const MAGIC: &[u8] = b"fyrdkeys";
 const VERSION: u8 = 1;
@@ -520,9 +548,21 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stored = StoredKeyring::in_directory(directory.path());
         restart_and_rotate(&stored, 0, [1, 2]);
-        restart_and_rotate(&stored, 1, 3..=20);
+        let Ok(Found::Keys { key: mut storage, .. }) = stored.load(Some(&key(1))) else {
+            panic!("the key 1 has a slot");
+        };
+        for number in [3, 4] {
+            storage.encrypt(&Keyring::new(key(number))).unwrap();
+        }
+        // These keys fill all slots but those of the keys 1 and 4.
+        let mut content = None;
+        for number in 2..SLOTS_MAX {
+            let filler = Keyring::new(key(0).derive(&number.to_be_bytes()));
+            content = Some(storage.encrypt(&filler).unwrap());
+        }
+        stored.store(&content.unwrap()).unwrap();
 
-        let opens = [0, 1, 5, 6].map(|configured| restart_and_rotate(&stored, configured, []).is_some());
+        let opens = [0, 1, 3, 4].map(|configured| restart_and_rotate(&stored, configured, []).is_some());
         assert_eq!(opens, [true, true, false, true]);
     }
 

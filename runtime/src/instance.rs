@@ -1,5 +1,7 @@
 //! Assembles a node for the daemon and the library: its driver, its host keys, and their tasks.
 
+mod former_names;
+
 use std::sync::Arc;
 
 use tokio::task::JoinHandle;
@@ -9,6 +11,7 @@ use crate::host_keys::{HostKeys, Identity};
 use crate::panics::supervise;
 use crate::problem::Problem;
 use crate::seeds::{Resolve, SeedJoiner};
+use former_names::FormerNames;
 
 /// A node that does not run yet. Subscribe before [`Instance::start`], because the first event is the node's own join.
 pub struct Instance {
@@ -20,6 +23,7 @@ pub struct Instance {
     pub hosts: Option<Arc<HostKeys>>,
     /// Resolves seeds, and joins the cluster through them.
     pub seed_joiner: SeedJoiner,
+    former_names: Option<FormerNames>,
 }
 
 impl Instance {
@@ -42,6 +46,15 @@ impl Instance {
             name: &config.endpoint.node.name,
             label: &config.label(),
             has_foreign_snapshot: config.restored.is_foreign,
+            former_names: &config.restored.former_names,
+        };
+        let former_names = match &config.restored.watch {
+            Some(watch) if !identity.former_names.is_empty() => Some(FormerNames {
+                names: identity.former_names.to_vec(),
+                snapshot: watch.status().path,
+                keyring_file: keyring_file.clone(),
+            }),
+            _ => None,
         };
         Ok(Instance {
             hosts: keyring_file.and_then(|file| HostKeys::open(&file, identity, &handle)),
@@ -51,6 +64,7 @@ impl Instance {
                 link_scope: config.link_scope,
                 resolve_seed,
             },
+            former_names,
             driver,
             handle,
         })
@@ -62,6 +76,14 @@ impl Instance {
             tokio::spawn(supervise(
                 "the seed resolver",
                 self.seed_joiner.serve_name_lookups(names),
+            ));
+        }
+        if let Some(former) = self.former_names
+            && let Ok(events) = self.handle.subscribe(former_names::EVENT_QUEUE_LEN).await
+        {
+            tokio::spawn(supervise(
+                "the former names",
+                former.expire(self.handle.clone(), events),
             ));
         }
         tokio::spawn(supervise("the keyring store", self.handle.maintain_keys()));

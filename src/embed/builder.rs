@@ -50,7 +50,8 @@ impl Builder {
 
     /// Encrypts all messages with this key. All members need the same key. If the keys change while the agent
     /// runs, the [`snapshot`](Builder::snapshot) stores them, and they apply at each later start with this same key.
-    /// Without a snapshot or a [`keyring_file`](Builder::keyring_file), a restart loses the changes.
+    /// Without a snapshot or a [`keyring_file`](Builder::keyring_file), the agent refuses new keys, which a restart would
+    /// lose, unless the program [stores them itself](Builder::stores_keys_itself).
     pub fn key(mut self, key: Key) -> Builder {
         self.0.key = Some(key);
         self
@@ -60,6 +61,13 @@ impl Builder {
     /// per line, or a JSON list, as for `fyrd agent -keyring-file`. The agent encrypts with the first key.
     pub fn keyring_file(mut self, path: impl Into<PathBuf>) -> Builder {
         self.0.keyring_file = Some(path.into());
+        self
+    }
+
+    /// Accepts new keys without a snapshot or a keyring file. The program must then pass the cluster's current
+    /// [`key`](Builder::key) at each start, for example from a secret store, or the agent is locked out.
+    pub fn stores_keys_itself(mut self) -> Builder {
+        self.0.stores_keys_itself = true;
         self
     }
 

@@ -13,6 +13,7 @@ pub(super) struct Settings {
     pub advertise: Option<String>,
     pub key: Option<Key>,
     pub keyring_file: Option<PathBuf>,
+    pub stores_keys_itself: bool,
     pub label: String,
     pub profile: String,
     pub tags: Tags,

@@ -33,7 +33,7 @@ use fyrd_runtime::panics::{self, isolate_task, supervise};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{Next, Receiver};
 use fyrd_runtime::seeds::{self, JoinError, SeedJoiner, resolve_name};
-use fyrd_runtime::snapshot::PendingSnapshot;
+use fyrd_runtime::snapshot::{PendingSnapshot, Rejoin, SnapshotConfig};
 
 /// The maximum time that the start waits for the first join. Then the program continues without an answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,6 +54,10 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The capacity of this thread's event queue. The thread forwards events immediately.
 const EVENT_QUEUE_LEN: usize = 1 << 20;
+
+/// The error for a new key, in a program that would lose it at its next start.
+const NO_KEY_STORAGE_ERROR: &str = "this program has nowhere to keep a new key. Give its agent a snapshot or a keyring \
+    file, or call stores_keys_itself";
 
 /// Starts a thread with an agent. Returns when the agent runs.
 pub(super) async fn start(settings: Settings) -> Result<Agent, Error> {
@@ -146,12 +150,14 @@ impl RunningAgent {
 
         let node = NodeConfig {
             tags: settings.tags,
-            // Programs leave at each clean exit.
-            rejoin_after_leave: true,
             ..NodeConfig::new(&settings.name, bind, profile, seed)
         };
 
-        let mut snapshot = PendingSnapshot::prepare(settings.snapshot.as_deref(), &node)?;
+        let mut snapshot = PendingSnapshot::prepare(settings.snapshot.map(|path| SnapshotConfig {
+            // Programs leave at each clean exit.
+            rejoin: Rejoin::Always,
+            ..SnapshotConfig::new(&path, &node.name)
+        }))?;
         let nat_mode = if settings.follow_network {
             NatMode::Auto
         } else {
@@ -179,7 +185,7 @@ impl RunningAgent {
                 MissingAddressPolicy::Fail
             },
         };
-        let chosen = config.choose_address(address, |node| snapshot.find_members_to_rejoin(node));
+        let chosen = config.choose_address(address, || snapshot.find_members_to_rejoin());
         let bind = chosen.map_err(|error| match error {
             AddressError::Missing(problem) => setting_error("bind")(problem),
             AddressError::Snapshot(error) => error.into(),
@@ -190,10 +196,15 @@ impl RunningAgent {
         config.check().map_err(refused)?;
 
         // The snapshot and the host key come last, so that a failed start does not change them.
-        config.restored = snapshot.open(&config.endpoint.node)?;
+        config.restored = snapshot.open()?;
         let instance = Instance::create(sockets, &mut config, seed_port, resolve_name).map_err(refused)?;
 
         let handle = instance.handle.clone();
+        if !settings.stores_keys_itself {
+            handle
+                .key_store()
+                .refuse_new_keys(NO_KEY_STORAGE_ERROR.to_owned());
+        }
         let hosts = instance.hosts.clone();
         let view = Arc::new(View::new(Arc::clone(handle.peer_search())));
         let events = handle.subscribe(EVENT_QUEUE_LEN).await?;

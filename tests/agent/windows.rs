@@ -5,6 +5,7 @@
 mod backup;
 mod boot;
 mod locked_out;
+mod plain_command;
 mod powershell;
 
 use std::path::{Path, PathBuf};

@@ -18,6 +18,9 @@ const READY: &str = "Log data will now stream in";
 /// The file in the agent's directory that gets its output.
 const LOG: &str = "agent.log";
 
+/// The directory in the agent's own that holds its default snapshot, so that no test writes into a real home.
+pub const STATE_DIRECTORY: &str = ".state";
+
 /// The number of lines of each log that a failing test prints.
 const TAIL_LINES: usize = 60;
 
@@ -364,10 +367,15 @@ impl Agent {
         self.builder.args = args;
     }
 
-    /// Gives a stopped agent a new gossip port.
-    pub fn change_gossip_port(&mut self) {
+    /// Gives a stopped agent a new gossip port. Returns the old one.
+    pub fn change_gossip_port(&mut self) -> Port {
+        self.set_gossip_port(Port::reserve())
+    }
+
+    /// Gives a stopped agent this gossip port. Returns the old one.
+    pub fn set_gossip_port(&mut self, port: Port) -> Port {
         assert!(self.child.is_none(), "{} still runs", self.builder.name);
-        self.gossip = Port::reserve();
+        std::mem::replace(&mut self.gossip, port)
     }
 
     /// Gives a stopped agent a new node name.
@@ -510,6 +518,7 @@ impl Agent {
         let child = Command::new(&line[0])
             .args(&line[1..])
             .current_dir(self.directory.path())
+            .env("STATE_DIRECTORY", self.file(STATE_DIRECTORY))
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("the log file"))
             .stderr(log)

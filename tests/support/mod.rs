@@ -23,6 +23,7 @@ pub mod once_jobs;
 pub mod port;
 pub mod process;
 pub mod prometheus;
+pub mod restarts;
 pub mod rough;
 pub mod theft;
 pub mod tier;
@@ -97,6 +98,8 @@ impl Kind {
                 command.env_remove(name);
             }
         }
+        // A command may start an agent, or look for its default snapshot.
+        let state = tempfile::tempdir().expect("a temporary directory");
         let output = command
             .arg(COMMAND_TIMEOUT_SECONDS)
             .args(launcher)
@@ -104,6 +107,7 @@ impl Kind {
             .args(args)
             .env_remove("SERF_RPC_ADDR")
             .env_remove("SERF_RPC_AUTH")
+            .env("STATE_DIRECTORY", state.path())
             .envs(env.iter().copied())
             .stdin(Stdio::null())
             .output()

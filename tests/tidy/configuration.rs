@@ -43,7 +43,8 @@ For completion and validation in your editor, point the `$schema` key at the JSO
 - **Precedence:** flags override variables, variables override files, and later files override earlier ones. Lists and
   tags from all sources are combined. `encrypt_key_file` overrides `FYRD_ENCRYPT_KEY`.
 - **An empty string, 0 or `false` means "not set"**, so a later source cannot turn off what an earlier one turned on.
-  The exceptions are the keys that default to `true`, where the last value wins.
+  The exceptions are the keys that default to `true`, where the last value wins. An explicit empty `snapshot_path` or
+  false `rejoin_after_leave` turns off [a default](snapshot.md), unless another source sets the option.
 - **Durations** are numbers with a unit: `300ms`, `30s`, `1h30m`. The units are `ns`, `us`, `ms`, `s`, `m` and `h`.
 
 ## What a reload applies

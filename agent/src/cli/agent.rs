@@ -35,12 +35,10 @@ pub(super) fn define() -> Command {
         .after_help(
             "# Start the first node of an encrypted cluster\n\
              fyrd keygen -out=cluster.key\n\
-             fyrd agent -node=web-1 -bind=10.0.0.1 -encrypt-file=cluster.key \\\n\
-             \t-snapshot=\"$HOME/fyrd-snapshot\" -rejoin\n\
+             fyrd agent -node=web-1 -bind=10.0.0.1 -encrypt-file=cluster.key\n\
              # Join it from a second host that has a copy of the key\n\
              fyrd agent -node=web-2 -bind=10.0.0.2 -encrypt-file=cluster.key \\\n\
-             \t-retry-join=10.0.0.1 -tag role=web \\\n\
-             \t-snapshot=\"$HOME/fyrd-snapshot\" -rejoin\n\
+             \t-retry-join=10.0.0.1 -tag role=web\n\
              # Load the options from config files\n\
              fyrd agent -config-dir=/etc/fyrd",
         )

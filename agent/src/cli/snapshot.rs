@@ -29,7 +29,7 @@ pub(super) fn define() -> Command {
     Command::new("snapshot")
         .about("Inspect a snapshot, or export it for Serf")
         .long_about(
-            "Read the snapshot that an agent writes with -snapshot. The agent must be stopped.\n\n\
+            "Read the snapshot of a stopped agent. While the agent runs, 'fyrd info' shows its path.\n\n\
              inspect\tShow the state that the agent would restore: clocks, members, and the events and \
              queries it has already handled. Also reads Serf's text snapshots.\n\
              export\tConvert the snapshot to Serf's text format, so that a Serf agent can rejoin the \

@@ -48,7 +48,7 @@ use fyrd_runtime::members::sites::Sites;
 use fyrd_runtime::problem::Problem;
 
 use fyrd_runtime::seeds::SeedJoiner;
-use fyrd_runtime::snapshot::Watch;
+use fyrd_runtime::snapshot::{LeaveCause, Watch};
 
 /// The error for requests to an agent that is shutting down.
 const SHUTDOWN_ERROR: &str = "Serf is shutting down";
@@ -121,10 +121,18 @@ impl Agent {
     /// Finishes the runs of `once` handlers that are assigned to this host, and leaves the cluster. Returns
     /// when the node has left.
     pub async fn leave_cluster(&self) -> Result<(), Problem> {
+        self.set_leave_cause(LeaveCause::Retirement);
         self.retry_snapshot().await;
         self.0.handlers.begin_leave();
         self.0.handlers.wait_for_once_jobs().await;
         self.announce_leave().await
+    }
+
+    /// Tells the snapshot why the agent is about to leave, which decides whether its next start rejoins.
+    fn set_leave_cause(&self, cause: LeaveCause) {
+        if let Some(snapshot) = &self.0.snapshot {
+            snapshot.set_leave_cause(cause);
+        }
     }
 
     /// Retries writing the snapshot if it has failed. Call this first in a shutdown, because the snapshot's

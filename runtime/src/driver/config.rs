@@ -90,6 +90,7 @@ impl DriverConfig {
         config.last_run = last_run;
         config.node.memory = std::mem::take(&mut self.restored.memory);
         config.node.left = self.restored.left;
+        config.node.rejoin_after_leave = self.restored.rejoins;
         config.node.records = self.restored.recorder.is_some();
         Endpoint::new(config, clock::now()).map_err(|error| error.to_string().into())
     }

@@ -9,7 +9,6 @@ use crate::problem::Problem;
 use crate::snapshot::OpenError;
 use fyrd_core::addr::{RawAddr, is_private};
 use fyrd_core::endpoint::Addresses;
-use fyrd_core::node::NodeConfig;
 
 /// The settings that decide a node's address.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +54,7 @@ impl DriverConfig {
     pub fn choose_address(
         &mut self,
         settings: AddressSettings<'_>,
-        has_stored_members: impl FnOnce(&NodeConfig) -> Result<bool, OpenError>,
+        has_stored_members: impl FnOnce() -> Result<bool, OpenError>,
     ) -> Result<SocketAddr, AddressError> {
         if !settings.follows_network {
             self.set_fixed_address(settings.bind, settings.advertise)
@@ -64,7 +63,7 @@ impl DriverConfig {
         }
 
         let mut chosen = self.set_dynamic_address(settings, settings.if_missing);
-        if chosen.is_err() && has_stored_members(&self.endpoint.node).map_err(AddressError::Snapshot)? {
+        if chosen.is_err() && has_stored_members().map_err(AddressError::Snapshot)? {
             chosen = self.set_dynamic_address(settings, MissingAddressPolicy::Wait);
         }
         chosen.map_err(AddressError::Missing)

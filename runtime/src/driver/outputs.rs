@@ -39,7 +39,11 @@ impl Driver {
             .guest_bytes
             .store(totals.bytes_relayed, Ordering::Relaxed);
 
-        self.peer_search.has_reached_peer(self.endpoint.node());
+        if self.peer_search.has_reached_peer(self.endpoint.node())
+            && let Some(recorder) = &self.recorder
+        {
+            recorder.note_peer_reached();
+        }
         self.wake_subscribers();
     }
 

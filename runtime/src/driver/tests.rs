@@ -212,11 +212,7 @@ async fn read_to_end(stream: &mut TcpStream) -> Vec<u8> {
 async fn an_agent_with_a_snapshot_persists_received_members_and_events() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("snapshot");
-    let settings = crate::snapshot::SnapshotConfig {
-        path: path.clone(),
-        node: "n".to_owned(),
-        forget_left_members: true,
-    };
+    let settings = crate::snapshot::SnapshotConfig::new(&path, "n");
     let (_, recorder) = crate::snapshot::open(settings, unix_time()).unwrap();
     let mut first = start(Setup {
         recorder: Some(recorder),

@@ -18,21 +18,39 @@ pub struct Identity<'a> {
     pub label: &'a str,
     /// True if a node with another name has written the snapshot.
     pub has_foreign_snapshot: bool,
+    /// The other names whose state is set aside in the snapshot. Their key pairs are kept as long.
+    pub former_names: &'a [String],
 }
 
 /// Loads or generates the key pair. A key that another node has used is replaced: a renamed host is indistinguishable
-/// from a cloned disk, and a clone must not keep the original's private key.
+/// from a cloned disk, and a clone must not keep the original's private key. The old key is only set aside while
+/// the snapshot keeps the state of its name.
 pub(super) fn open(
     keyring: &Path,
     node: Identity<'_>,
     list: Option<&HostList>,
 ) -> Result<HostKey, HostFileError> {
+    let own_name = (!node.has_foreign_snapshot).then_some(node.name);
+    HostKey::discard_set_aside(
+        keyring,
+        node.former_names.iter().map(String::as_str).chain(own_name),
+    );
+
     let pair = HostKey::open(keyring)?;
-    let is_foreign = match list.and_then(|list| list.owner.as_ref()) {
+    let owner = list.and_then(|list| list.owner.as_ref());
+    let is_foreign = match owner {
         Some(owner) => owner.key == pair.id() && owner.name != storable_name(node.name),
         // The list is missing, or has no record of its owner.
         None => node.has_foreign_snapshot,
     };
+    let is_owner = |name: &&String| owner.is_some_and(|owner| owner.name == storable_name(name));
+    if is_foreign && let Some(name) = node.former_names.iter().find(is_owner) {
+        // After an error, the key is replaced all the same.
+        let _ = HostKey::set_aside(keyring, name);
+    }
+    if HostKey::restore(keyring, node.name)? {
+        return HostKey::open(keyring);
+    }
     if !is_foreign {
         return Ok(pair);
     }

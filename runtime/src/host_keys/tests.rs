@@ -126,6 +126,7 @@ fn open(keyring: &Path, name: &str, driver: &Handle) -> Arc<HostKeys> {
         name,
         label: "",
         has_foreign_snapshot: false,
+        former_names: &[],
     };
     HostKeys::open(keyring, identity, driver).unwrap()
 }

@@ -8,6 +8,7 @@ use std::mem;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use super::leave::SeedsHash;
 use super::runs::{Run, RunId};
 use fyrd_core::node::memory::{Marks, MemberRecord, PersistedState, Record, SeenEvent};
 
@@ -25,6 +26,8 @@ pub(super) struct Batch {
     pub runs: BTreeMap<RunId, Option<Arc<Run>>>,
     /// True if the node has left the cluster gracefully.
     pub left: bool,
+    /// The node's seeds, if that leave was a stop.
+    pub stop: Option<SeedsHash>,
     /// A tag derived from the primary encryption key. `None` keeps the stored value.
     pub key: Option<NonZeroU64>,
 }
@@ -97,7 +100,7 @@ impl Batch {
         self.members.len() + self.events.len() + self.queries.len()
     }
 
-    /// Returns the batch, and leaves an empty one with the same clocks. The next commit sets `left` again.
+    /// Returns the batch, and leaves an empty one with the same clocks. The next commit sets `left` and `stop` again.
     pub fn take(&mut self) -> Batch {
         let rest = Batch {
             marks: self.marks,

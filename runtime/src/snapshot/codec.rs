@@ -26,6 +26,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use super::batch::Batch;
+use super::leave::SeedsHash;
 use super::runs::{Run, RunId};
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::MAX_INCARNATION;
@@ -125,6 +126,9 @@ pub(super) struct Checkpoint {
     pub runs: TreeChecksum,
     /// Identifies the node's primary key. See [`key_tag`].
     pub key: Option<NonZeroU64>,
+    /// The node's seeds, if it has left for a stop. An older release drops this when it writes a checkpoint, so its
+    /// leaves count as retirements.
+    pub stop: Option<SeedsHash>,
 }
 
 /// A checksum of a tree. It does not depend on the order of the entries, so it can be updated incrementally.
@@ -412,7 +416,8 @@ pub(super) fn encode_checkpoint(checkpoint: &Checkpoint) -> Vec<u8> {
     let rest = [checkpoint.written].into_iter().chain(sums.into_iter().flatten());
     let numbers = clocks.into_iter().chain(rest).chain([checkpoint.serial]);
     let numbers = numbers.chain([runs.count, runs.bytes, runs.checksums]);
-    let numbers = numbers.chain(checkpoint.key.map(u64::from));
+    let optional = [checkpoint.key, checkpoint.stop.map(|seeds| seeds.0)];
+    let numbers = numbers.chain(optional.map(|number| number.map_or(0, u64::from)));
 
     let mut out = marks.incarnation.to_be_bytes().to_vec();
     for number in numbers {
@@ -455,6 +460,7 @@ pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
             sum(&mut fields)?
         },
         key: fields.u64().and_then(NonZeroU64::new),
+        stop: fields.u64().and_then(NonZeroU64::new).map(SeedsHash),
     })
 }
 
@@ -613,6 +619,7 @@ mod tests {
                 checksums: 17,
             },
             key: None,
+            stop: None,
         };
 
         let with_key = Checkpoint {
@@ -620,7 +627,16 @@ mod tests {
             ..checkpoint
         };
         assert_eq!(decode_checkpoint(&encode_checkpoint(&with_key)), Some(with_key));
-        let value = encode_checkpoint(&checkpoint);
+        let stopped = Checkpoint {
+            stop: Some(SeedsHash::NONE),
+            ..checkpoint
+        };
+        assert_eq!(decode_checkpoint(&encode_checkpoint(&stopped)), Some(stopped));
+
+        let mut value = encode_checkpoint(&with_key);
+        value.truncate(value.len() - 8);
+        assert_eq!(decode_checkpoint(&value), Some(with_key));
+        value.truncate(value.len() - 8);
         assert_eq!(decode_checkpoint(&value), Some(checkpoint));
 
         let without_serial = value.len() - 32;

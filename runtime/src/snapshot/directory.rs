@@ -7,6 +7,9 @@
 //! PATH/essence-1           the log
 //! PATH/drain               the reason for a drain of this host
 //! PATH/.keyring-*          the stored keyring and its key slots
+//! PATH/.binding            the bind address and label, in a default snapshot
+//! PATH/.bypassed           exists if the node has run without this snapshot since
+//! PATH/.former-HASH/       the state of one of the node's former names
 //! PATH/unreadable-TIME/    a store that could not be read
 //! ```
 //!
@@ -49,21 +52,16 @@ pub(super) struct SnapshotDirectory {
 }
 
 impl SnapshotDirectory {
-    /// Locks the directory, which must exist, and records this process and its node as the owner.
-    pub fn lock(path: &Path, node: &str) -> Result<SnapshotDirectory, OpenError> {
+    /// Locks the directory, which must exist, and records this process and its node as the owner. `held` is the result of
+    /// an earlier [`reserve`].
+    pub fn lock(path: &Path, node: &str, held: Option<File>) -> Result<SnapshotDirectory, OpenError> {
         reject_unrelated_directory(path)?;
         make_private(path);
 
-        let lock = path.join(LOCK_FILE);
-        let opened = retry_while_held(|| private_file_options().create(true).truncate(false).open(&lock));
-        // On a read-only disk, the snapshot can still be read.
-        let opened = opened.or_else(|error| File::open(&lock).map_err(|_| error));
-        let (lock, reason) = match opened {
-            Ok(file) => {
-                let unsupported = wait_for_lock(path, || file.try_lock())?;
-                (Some(file), unsupported)
-            }
-            Err(error) => (None, Some(error)),
+        let held = held.filter(|file| length_if_same(Some(file), &path.join(LOCK_FILE)).is_some());
+        let (lock, reason) = match held {
+            Some(file) => (Some(file), None),
+            None => take_lock(path)?,
         };
 
         // This only helps the next process to name the owner, so an error does not matter.
@@ -118,6 +116,42 @@ impl SnapshotDirectory {
             let _ = fs::remove_dir_all(self.path.join(old));
         }
         Ok(to)
+    }
+}
+
+/// Keeps other agents from a snapshot that this process will open, without changing its state. Returns `None` if there
+/// is nothing to lock, or the file system has no locks.
+pub(super) fn reserve(path: &Path) -> Result<Option<File>, OpenError> {
+    // Serf's file is its own lock. On Windows, that would keep this process from reading it.
+    if cfg!(unix)
+        && path.is_file()
+        && let Ok(file) = File::open(path)
+    {
+        wait_for_lock(path, || file.try_lock())?;
+        return Ok(Some(file));
+    }
+    if !path.is_dir() {
+        return Ok(None);
+    }
+
+    reject_unrelated_directory(path)?;
+    Ok(match take_lock(path)? {
+        (lock, None) => lock,
+        (_, Some(_unsupported)) => None,
+    })
+}
+
+/// Opens and locks the lock file. Also returns the reason if it is not locked.
+fn take_lock(path: &Path) -> Result<(Option<File>, Option<io::Error>), OpenError> {
+    let lock = path.join(LOCK_FILE);
+    let opened = retry_while_held(|| private_file_options().create(true).truncate(false).open(&lock));
+    // On a read-only disk, the snapshot can still be read.
+    match opened.or_else(|error| File::open(&lock).map_err(|_| error)) {
+        Ok(file) => {
+            let unsupported = wait_for_lock(path, || file.try_lock())?;
+            Ok((Some(file), unsupported))
+        }
+        Err(error) => Ok((None, Some(error))),
     }
 }
 

@@ -42,7 +42,7 @@ impl Disk {
 
     /// Replaces both copies. The log comes first, because it is replaced in one step: if the disk has no room for the
     /// new log, the old log and the old store stay.
-    fn replace(directory: &SnapshotDirectory, image: &Image) -> Result<Disk, StorageError> {
+    pub fn replace(directory: &SnapshotDirectory, image: &Image) -> Result<Disk, StorageError> {
         let log = Log::create(&directory.path, image)?;
         Ok(Disk::new(directory, Store::create(&directory.store, image)?, log))
     }
@@ -131,6 +131,11 @@ impl Disk {
             drop(self);
             Disk::replace(directory, &image)
         })
+    }
+
+    /// The number of the last batch.
+    pub fn serial(&self) -> u64 {
+        self.store.checkpoint.serial
     }
 
     /// The size on the disk.

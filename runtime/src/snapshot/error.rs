@@ -155,6 +155,11 @@ pub(super) enum StorageError {
     NoSnapshot,
     #[error("it is a single mounted file, but a snapshot is a directory; mount a directory instead")]
     MountedFile,
+    #[error(
+        "another snapshot has appeared there, perhaps on a volume that was mounted late; restart the agent to use it, \
+         because it is overwritten once this node has reached another member"
+    )]
+    Replaced,
     #[error(transparent)]
     Open(#[from] OpenError),
 }

@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use chrono::Utc;
+use sha2::{Digest, Sha256};
 
 use fyrd_keys::replace::{parent, sync_directory};
 
@@ -72,6 +73,39 @@ pub(super) fn make_directory(path: &Path) -> io::Result<()> {
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     builder.create(path)?;
     sync_directory(parent(path))
+}
+
+/// Like [`make_directory`], but also creates the missing parents. The directory may exist.
+pub(super) fn make_directories(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    if is_missing(parent(path)) && parent(path) != path {
+        make_directories(parent(path))?;
+    }
+    match make_directory(path) {
+        // Agents that start together create the same parents.
+        Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
+        result => result,
+    }
+}
+
+/// The path itself if it exists, or else its nearest ancestor that does.
+pub fn nearest_existing(path: &Path) -> &Path {
+    path.ancestors().find(|path| path.exists()).unwrap_or(path)
+}
+
+/// A hash of these strings. It is stored in files and their names, so it must never change.
+pub(super) fn short_hash<'a>(parts: impl IntoIterator<Item = &'a str>) -> u64 {
+    let mut hasher = Sha256::new();
+    for part in parts {
+        hasher.update((part.len() as u64).to_be_bytes());
+        hasher.update(part);
+    }
+    hasher
+        .finalize()
+        .first_chunk()
+        .map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 /// Creates a temporary directory, in memory where that is possible.

@@ -65,6 +65,7 @@ impl Image {
             written: now.as_nanos(),
             serial,
             key: batch.key,
+            stop: batch.stop,
             ..Checkpoint::default()
         };
         Image::new(

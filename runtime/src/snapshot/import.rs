@@ -6,7 +6,7 @@
 //! crash between the two renames, the next start does the second one. After an earlier crash, the import
 //! begins again.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
@@ -32,8 +32,13 @@ pub(super) struct PreparedPath {
 }
 
 /// Creates the snapshot's directory, or imports the text snapshot at its path, and locks the directory. An
-/// unwritable disk is not an error, because the writer thread retries later.
-pub(super) fn prepare(config: &SnapshotConfig, now: Time) -> Result<PreparedPath, OpenError> {
+/// unwritable disk is not an error, because the writer thread retries later. `lock` is the directory's lock, if
+/// the caller holds it already.
+pub(super) fn prepare(
+    config: &SnapshotConfig,
+    lock: Option<File>,
+    now: Time,
+) -> Result<PreparedPath, OpenError> {
     let path = &config.path;
     let mut prepared = PreparedPath {
         directory: Err(StorageError::NoSnapshot),
@@ -46,8 +51,13 @@ pub(super) fn prepare(config: &SnapshotConfig, now: Time) -> Result<PreparedPath
         return Ok(prepared);
     }
 
+    let create = if config.binding.is_some() {
+        files::make_directories
+    } else {
+        files::make_directory
+    };
     match fs::metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => match files::make_directory(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => match create(path) {
             Err(error) if is_unwritable(&error) => {
                 prepared.directory = Err(error.into());
                 return Ok(prepared);
@@ -77,7 +87,11 @@ pub(super) fn prepare(config: &SnapshotConfig, now: Time) -> Result<PreparedPath
         Ok(_) => {}
     }
 
-    prepared.directory = Ok(SnapshotDirectory::lock(path, &config.node)?);
+    prepared.directory = Ok(SnapshotDirectory::lock(path, &config.node, lock)?);
+    if let Some(binding) = &config.binding {
+        // The writer thread reports a disk that fails.
+        let _ = binding.record(path);
+    }
     Ok(prepared)
 }
 
@@ -115,7 +129,7 @@ fn finish_interrupted_import(path: &Path) -> io::Result<()> {
 fn read_text(config: &SnapshotConfig, now: Time) -> Result<Option<Imported>, OpenError> {
     let reading = ReadOptions {
         node: Some(&config.node),
-        rejoin_after_leave: !config.forget_left_members,
+        rejoin_after_leave: config.rejoin.applies(None),
         now,
     };
     match serf_text::read(&config.path, reading) {

@@ -4,6 +4,7 @@
 //! See the [module documentation](super) for commit and run.
 
 use std::mem;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -11,6 +12,7 @@ use tokio::sync::oneshot;
 
 use super::backlog::{Edit, Runs};
 use super::batch::Batch;
+use super::leave::LeaveCause;
 
 #[derive(Debug, Default)]
 pub(super) struct Mailbox {
@@ -18,6 +20,8 @@ pub(super) struct Mailbox {
     /// The stored runs of event handlers. Lock this only while holding the lock of `pending`.
     runs: Mutex<Runs>,
     changed: Condvar,
+    /// True once the node has reached another member in this run.
+    pub has_reached_peer: AtomicBool,
 }
 
 /// The handle through which event handlers persist their queued runs. No method waits for the disk.
@@ -64,6 +68,8 @@ pub(super) struct PendingWrite {
     pub retry_now: bool,
     /// True once the thread has been told to stop.
     pub is_stopping: bool,
+    /// Why the node is about to leave, if its user has said so.
+    pub leave_cause: Option<LeaveCause>,
 }
 
 /// What the writer thread must do next.
@@ -156,11 +162,13 @@ impl Mailbox {
                     taken_commit: pending.last_commit,
                     epoch: pending.epoch,
                     is_stopping: pending.is_stopping,
+                    leave_cause: pending.leave_cause,
                     ..PendingWrite::default()
                 };
                 let taken = mem::replace(&mut *pending, rest);
                 pending.batch.marks = taken.batch.marks;
                 pending.batch.left = taken.batch.left;
+                pending.batch.stop = taken.batch.stop;
                 self.runs().mark_all_written();
                 return Task::Write(Box::new(taken));
             }

@@ -27,12 +27,15 @@ mod error;
 mod files;
 mod image;
 mod import;
+mod leave;
 mod log;
 mod mailbox;
 mod names;
 #[cfg(target_os = "linux")]
 mod owner;
+mod placement;
 mod recorder;
+mod relocation;
 mod restore;
 mod runs;
 pub mod serf_text;
@@ -40,7 +43,7 @@ mod sled_threads;
 mod store;
 mod worker;
 
-use std::fs;
+use std::fs::{self, File};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -55,9 +58,13 @@ pub use backlog::Edit;
 pub use directory::{MAX_STORES_SET_ASIDE, is_locked};
 pub use drain::{store_drain, stored_drain};
 pub use error::{Found, OpenError};
+pub use files::nearest_existing;
+pub use leave::{LeaveCause, Rejoin, SeedsHash};
 pub use mailbox::Backlog;
+pub use placement::{Binding, DefaultSnapshots};
 pub use recorder::{Recorder, State, Status, Watch};
-pub use restore::{PendingSnapshot, Preview, Restored};
+pub use relocation::{is_vacant, relocate};
+pub use restore::{PendingSnapshot, Preview, Restored, forget_former_names, mark_bypassed};
 pub use runs::{HandlerId, HandlerIdentity, Payload, Process, Run, RunId, Stage};
 
 /// The schema of the store that this version writes.
@@ -71,10 +78,23 @@ pub struct SnapshotConfig {
     pub path: PathBuf,
     /// The name of the node.
     pub node: String,
-    /// True if the node must not rejoin its former members after a graceful leave; this is the default
-    /// without `rejoin_after_leave`. They stay in the snapshot, marked with the leave, until the node sees
-    /// another member.
-    pub forget_left_members: bool,
+    /// Whether the node rejoins its members after a graceful leave. If it does not, they stay in the snapshot, marked
+    /// with the leave, until the node sees another member.
+    pub rejoin: Rejoin,
+    /// Where the agent gossips, if this is a [default snapshot](DefaultSnapshots).
+    pub binding: Option<Binding>,
+}
+
+impl SnapshotConfig {
+    /// The snapshot of a node that does not rejoin after a leave.
+    pub fn new(path: &Path, node: &str) -> SnapshotConfig {
+        SnapshotConfig {
+            path: path.to_owned(),
+            node: node.to_owned(),
+            rejoin: Rejoin::Never,
+            binding: None,
+        }
+    }
 }
 
 /// The result of opening a snapshot.
@@ -84,8 +104,14 @@ pub struct Loaded {
     pub memory: PersistedState,
     /// True if the last run ended with a graceful leave.
     pub left: bool,
+    /// The agent's seeds, if that leave was a stop.
+    pub stop: Option<SeedsHash>,
     /// True if a node with another name has written the snapshot.
     pub is_foreign: bool,
+    /// The name of the last run, if this node has returned to the state that it had before that run.
+    pub returned_from: Option<String>,
+    /// The other names whose state is set aside in the snapshot.
+    pub former_names: Vec<String>,
     /// A tag derived from the primary key of the last run; `None` if an older version wrote the snapshot.
     pub key: Option<NonZeroU64>,
     /// The number of stored members that the node does not rejoin, because it left gracefully.
@@ -128,17 +154,40 @@ pub struct Contents {
 /// # Errors
 /// If the path is not usable, another process has the snapshot open, or a later version wrote it.
 pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), OpenError> {
-    // Use a separate thread, because on Linux it may switch its filesystem UID to the snapshot's owner.
+    open_reserved(config, None, now)
+}
+
+/// Like [`open`], with the lock if the caller has reserved the snapshot.
+fn open_reserved(
+    config: SnapshotConfig,
+    lock: Option<File>,
+    now: Time,
+) -> Result<(Loaded, Recorder), OpenError> {
     let path = config.path.clone();
-    let opening = supervise_thread("snapshot-open", "the snapshot reader", move || {
+    as_owner_of(&path, move || restore::open(config, lock, now))
+}
+
+/// Runs `work` on a separate thread, which on Linux may switch its filesystem UID to the owner of `path`.
+fn as_owner_of<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce() -> Result<T, OpenError> + Send + 'static,
+) -> Result<T, OpenError> {
+    #[cfg(target_os = "linux")]
+    let owned = path.to_owned();
+    let thread = supervise_thread("snapshot-open", "the snapshot reader", move || {
         #[cfg(target_os = "linux")]
-        owner::act_as_owner_of(&config.path);
-        restore::open(config, now)
+        owner::act_as_owner_of(&owned);
+        work()
     });
-    let opening = opening.map_err(OpenError::io("start a thread for", &path))?;
-    opening
+    let thread = thread.map_err(OpenError::io("start a thread for", path))?;
+    thread
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// The name of the node that has written a snapshot, which an agent may be using. `None` if its log cannot be read.
+pub fn node_name(path: &Path) -> Option<String> {
+    Some(log::read(path).ok()?.image?.owner.node)
 }
 
 /// Reads a snapshot without writing to it. No process may have the snapshot open. If its log is damaged or missing, a

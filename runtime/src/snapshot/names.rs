@@ -16,6 +16,11 @@ pub(super) const OWNER_FILE: &str = "owner";
 pub(super) const FIRST_STORE: &str = "gen-000001";
 pub(super) const SET_ASIDE_PREFIX: &str = "unreadable-";
 
+// These names begin with a dot, because older releases refuse a new snapshot directory with unknown files.
+pub(super) const BINDING_FILE: &str = ".binding";
+pub(super) const BYPASSED_FILE: &str = ".bypassed";
+pub(super) const FORMER_NAME_PREFIX: &str = ".former-";
+
 /// The file in which older releases name their store. The first release writes it as [`NEW_CURRENT_FILE`].
 const CURRENT_FILE: &str = "current";
 const NEW_CURRENT_FILE: &str = "current.new";
@@ -48,7 +53,10 @@ impl Entry {
         }
 
         // Some of these names are common, and a directory with such a name is another program's.
-        if is_set_aside(name) || is_auxiliary_file(name) && !directory.join(name).is_dir() {
+        if is_set_aside(name)
+            || is_former_name(name)
+            || is_auxiliary_file(name) && !directory.join(name).is_dir()
+        {
             Entry::Auxiliary
         } else {
             Entry::Foreign
@@ -81,6 +89,12 @@ pub(super) fn is_set_aside(name: &str) -> bool {
     }
 }
 
+/// True for the directory with the state of one of the node's former names.
+pub(super) fn is_former_name(name: &str) -> bool {
+    name.strip_prefix(FORMER_NAME_PREFIX)
+        .is_some_and(|hash| hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 /// The store that an older release has named in the file `current`.
 pub(super) fn current_store(directory: &Path) -> Option<String> {
     let path = directory.join(CURRENT_FILE);
@@ -98,9 +112,25 @@ pub(super) fn current_store(directory: &Path) -> Option<String> {
 
 fn is_auxiliary_file(name: &str) -> bool {
     let is_temporary_of = |file: &str| is_temporary(name.as_ref(), file.as_ref());
-    let mut replaced = [log::FILE_NAME, log::LEGACY_FILE_NAME, CURRENT_FILE, DRAIN_FILE].into_iter();
+    let mut replaced = [
+        log::FILE_NAME,
+        log::LEGACY_FILE_NAME,
+        CURRENT_FILE,
+        DRAIN_FILE,
+        BINDING_FILE,
+        BYPASSED_FILE,
+    ]
+    .into_iter();
 
-    [LOCK_FILE, OWNER_FILE, DRAIN_FILE, NEW_CURRENT_FILE].contains(&name)
+    [
+        LOCK_FILE,
+        OWNER_FILE,
+        DRAIN_FILE,
+        NEW_CURRENT_FILE,
+        BINDING_FILE,
+        BYPASSED_FILE,
+    ]
+    .contains(&name)
         || replaced.any(is_temporary_of)
         || StoredKeyring::file_names().any(|file| file == name || is_temporary_of(&file))
 }
@@ -126,6 +156,9 @@ mod tests {
             "drain",
             "current.new",
             ".keyring-1",
+            ".binding",
+            ".bypassed",
+            ".former-0123456789abcdef",
             ".keyring-slots-2",
             "..keyring-2-a0Xy3z",
             ".essence-1-a0Xy3z",
@@ -148,6 +181,7 @@ mod tests {
             "unreadable-20261221T085711Z.tar",
             ".essence-1-backup",
             ".keyring-old",
+            ".former-staff",
             "keyring",
         ];
 

@@ -7,6 +7,7 @@
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -15,6 +16,7 @@ use tracing::warn;
 
 use super::batch::max_marks;
 use super::codec::key_tag;
+use super::leave::{LeaveCause, SeedsHash};
 use super::mailbox::{Backlog, Mailbox};
 use super::worker::{Failure, Progress};
 use crate::clock;
@@ -83,6 +85,15 @@ impl Watch {
     /// A handle to the stored queue of event handler runs.
     pub fn backlog(&self) -> Backlog {
         self.backlog.clone()
+    }
+
+    /// Says why the node is about to leave. Without this, a leave is recorded as a retirement.
+    pub fn set_leave_cause(&self, cause: LeaveCause) {
+        self.backlog.0.change(|pending| {
+            if pending.leave_cause != Some(LeaveCause::Retirement) {
+                pending.leave_cause = Some(cause);
+            }
+        });
     }
 
     /// If writes are failing, triggers a retry now and waits for its result. The driver must keep running
@@ -157,6 +168,8 @@ pub struct Recorder {
     /// does the `left` flag, until the node records another member, so that a later start can still rejoin
     /// them.
     former_members: Vec<MemberRecord>,
+    /// The seeds at that leave, if it was a stop. They stay with those members, whatever seeds this run has.
+    former_stop: Option<SeedsHash>,
     /// True if the node has begun to leave in this run.
     is_leaving: bool,
     /// The tag of the primary key, written with each commit. It starts with the value from the last run.
@@ -181,16 +194,31 @@ impl Recorder {
             reported_commit: 0,
             reported_healthy: true,
             former_members: Vec::new(),
+            former_stop: None,
             is_leaving: false,
             key: None,
         }
     }
 
     /// Keeps these members from before a graceful leave in the store, although the node has not loaded them.
-    pub(super) fn keep_former_members(&mut self, members: Vec<MemberRecord>) {
-        self.mailbox
-            .change(|pending| pending.batch.left = !members.is_empty());
+    pub(super) fn keep_former_members(&mut self, members: Vec<MemberRecord>, stop: Option<SeedsHash>) {
+        if members.is_empty() {
+            return;
+        }
+        self.mailbox.change(|pending| {
+            pending.batch.left = true;
+            pending.batch.stop = stop;
+        });
         self.former_members = members;
+        self.former_stop = stop;
+    }
+
+    /// Records that the node has reached another member. From then on, its state replaces any other snapshot that
+    /// appears at the path.
+    pub fn note_peer_reached(&self) {
+        if !self.mailbox.has_reached_peer.swap(true, Ordering::Relaxed) && self.drops_records() {
+            self.mailbox.retry_now();
+        }
     }
 
     /// The names of the members that were passed to [`Recorder::keep_former_members`] and are still stored.
@@ -242,6 +270,12 @@ impl Recorder {
         self.mailbox.change(|pending| {
             pending.batch.key = self.key;
             pending.batch.left = self.is_leaving || !self.former_members.is_empty();
+            pending.batch.stop = match pending.leave_cause {
+                Some(LeaveCause::Retirement) if self.is_leaving => None,
+                _ if !self.former_members.is_empty() => self.former_stop,
+                Some(LeaveCause::Stop(seeds)) if self.is_leaving => Some(seeds),
+                _ => None,
+            };
             pending.batch.marks = max_marks(pending.batch.marks, commit.marks);
             pending.batch.marks.event_floor = commit.marks.event_floor;
             if !drops_records {

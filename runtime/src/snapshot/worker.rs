@@ -6,6 +6,7 @@
 //! succeeds, the log keeps the last stored state.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::sync::watch;
@@ -17,6 +18,7 @@ use super::disk::Disk;
 use super::error::{StorageError, close};
 use super::image::Owner;
 use super::import::{self, PreparedPath};
+use super::log;
 use super::mailbox::{Mailbox, PendingWrite, Task};
 use crate::clock;
 use crate::log_throttle::LogThrottle;
@@ -103,6 +105,8 @@ pub(super) struct Worker {
     mailbox: Arc<Mailbox>,
     /// The open store and log; `None` after a failure.
     disk: Option<Disk>,
+    /// The number of the last batch that this thread has written.
+    serial: u64,
     /// The time of the next attempt after a failure.
     retry_at: Instant,
     /// The delay before the next retry. Each failure doubles it before using it, so it starts at half the
@@ -142,6 +146,7 @@ impl Worker {
             owner,
             mailbox,
             disk: None,
+            serial: 0,
             retry_at: now,
             backoff: MIN_DISK_BACKOFF / 2,
             awaits_full_state: false,
@@ -257,7 +262,8 @@ impl Worker {
     }
 
     /// Applies `change` to the published status, updates the snapshot's size, and marks the disk as idle.
-    fn publish(&self, change: impl FnOnce(&mut Progress)) {
+    fn publish(&mut self, change: impl FnOnce(&mut Progress)) {
+        self.serial = self.disk.as_ref().map_or(self.serial, Disk::serial);
         let bytes = self.disk.as_ref().map_or(0, Disk::bytes);
         let records = self.disk.as_ref().map_or(0, Disk::entries);
         self.progress.send_modify(|progress| {
@@ -290,6 +296,16 @@ impl Worker {
 
         let reason = error.to_string();
         let path = self.config.path.display();
+        // This follows a lost file at once, and needs the operator.
+        let is_known = self
+            .progress
+            .borrow()
+            .failure
+            .as_ref()
+            .is_some_and(|last| last.reason == reason);
+        if matches!(error, StorageError::Replaced) && !is_known {
+            self.failure_log_limit.reset();
+        }
         if self.failure_log_limit.allows(Instant::now()) {
             warn!(
                 target: "serf",
@@ -338,9 +354,14 @@ impl Worker {
         }
 
         self.directory = None;
+        // A node that has reached a peer may handle events, and the other snapshot would repeat them.
+        if !self.mailbox.has_reached_peer.load(Ordering::Relaxed) && self.finds_other_snapshot() {
+            return Err(StorageError::Replaced);
+        }
+
         let PreparedPath {
             directory, backup, ..
-        } = import::prepare(&self.config, now())?;
+        } = import::prepare(&self.config, None, now())?;
         let directory = directory?;
 
         if let Some(backup) = backup {
@@ -351,6 +372,19 @@ impl Worker {
         }
         self.directory = Some(directory);
         Ok(())
+    }
+
+    /// True if the path has a snapshot that this thread has not written.
+    fn finds_other_snapshot(&self) -> bool {
+        let log = log::read(&self.config.path);
+        match log.map(|log| log.image) {
+            Ok(Some(image)) => {
+                // A write that has failed may have reached the log.
+                image.owner.identity != self.owner.identity || image.checkpoint.serial > self.serial + 1
+            }
+            Ok(None) => false,
+            Err(_) => true,
+        }
     }
 }
 
@@ -381,15 +415,11 @@ mod tests {
     impl Fixture {
         fn new() -> Fixture {
             let directory = tempfile::tempdir().unwrap();
-            let locked = SnapshotDirectory::lock(directory.path(), "a").unwrap();
+            let locked = SnapshotDirectory::lock(directory.path(), "a", None).unwrap();
             let owner = Owner::default();
             let disk = Disk::create(&locked, &owner, &Batch::default(), now());
             let (sender, progress) = watch::channel(Progress::new(Marks::default()));
-            let config = SnapshotConfig {
-                path: directory.path().to_owned(),
-                node: "a".to_owned(),
-                forget_left_members: true,
-            };
+            let config = SnapshotConfig::new(directory.path(), "a");
             Fixture {
                 worker: Worker::new(config, owner, Some(locked), disk, Arc::default(), sender),
                 progress,

@@ -1,6 +1,7 @@
 //! Tests of the snapshot's public API: a restart restores everything that was flushed, even after crashes and damage.
 
 mod damage;
+mod former_names;
 mod import;
 mod opening;
 
@@ -13,17 +14,16 @@ use std::time::{Duration, Instant};
 
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP};
+use fyrd_core::node::StoreStatus;
 use fyrd_core::node::memory::{
     Commit, InMemoryStore, Marks, MemberRecord, PersistedState, Record, SeenEvent,
 };
-use fyrd_core::node::{NodeConfig, StoreStatus};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::serf::lamport::{MAX_LTIME, MAX_LTIME_STEP};
 use fyrd_core::swim::members::Facts;
-use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{
-    self, Loaded, MAX_STORES_SET_ASIDE, Recorder, Restored, Run, SnapshotConfig, Stage, State,
+    self, Loaded, MAX_STORES_SET_ASIDE, Recorder, Rejoin, Restored, Run, SnapshotConfig, Stage, State,
 };
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -38,11 +38,7 @@ const LOG_FILE: &str = "essence-1";
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
 
 fn settings(path: &Path) -> SnapshotConfig {
-    SnapshotConfig {
-        path: path.to_owned(),
-        node: "a".to_owned(),
-        forget_left_members: true,
-    }
+    SnapshotConfig::new(path, "a")
 }
 
 fn open(path: &Path) -> (Loaded, Recorder) {
@@ -387,7 +383,7 @@ fn members_are_kept_after_a_leave_until_a_new_peer_is_recorded() {
         finish(recorder).await;
 
         let rejoining = SnapshotConfig {
-            forget_left_members: false,
+            rejoin: Rejoin::Always,
             ..settings(&path)
         };
         let contents = snapshot::read(&path).unwrap();
@@ -476,12 +472,12 @@ fn the_dry_run_predicts_whether_a_start_will_rejoin() {
         commit(&mut recorder, marks(10), has_left);
         block_on(finish(recorder));
 
-        let address = ([127, 0, 0, 1], 7946).into();
-        let profile = Profile::builtin("lan").unwrap();
-        let mut node = NodeConfig::new(name, address, profile, 1);
-        node.rejoin_after_leave = rejoin_after_leave;
-        let predicted = snapshot::Preview::read(&path, &node).has_members_to_rejoin;
-        let restored = Restored::open(Some(&path), &node).unwrap();
+        let mut config = SnapshotConfig::new(&path, name);
+        if rejoin_after_leave {
+            config.rejoin = Rejoin::Always;
+        }
+        let predicted = snapshot::Preview::read(&config).has_members_to_rejoin;
+        let restored = Restored::open(config).unwrap();
 
         assert_eq!(
             (

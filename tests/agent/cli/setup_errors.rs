@@ -17,6 +17,7 @@ fn run_after(prepare: &str, args: &str) -> String {
     let shown = Command::new("script")
         .args(["-qec", &line, "/dev/null"])
         .current_dir(&directory)
+        .env("STATE_DIRECTORY", directory.path())
         .output()
         .expect("util-linux's script");
     String::from_utf8(shown.stdout).unwrap()

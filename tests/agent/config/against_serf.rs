@@ -259,6 +259,7 @@ fn run(program: &str, flags: &[String], directory: &Path) -> Output {
         .arg("agent")
         .args(flags)
         .current_dir(directory)
+        .env("STATE_DIRECTORY", directory)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

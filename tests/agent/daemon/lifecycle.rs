@@ -191,7 +191,12 @@ fn the_leave_command_makes_the_agent_exit_with_status_0() {
 #[test]
 fn the_banner_matches_serf_and_precedes_the_log() {
     let key = "-encrypt=HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
-    let mut agent = Agent::start(&[key, "-advertise=127.0.0.1:99", "-disable-compression"]);
+    let mut agent = Agent::start(&[
+        key,
+        "-snapshot=",
+        "-advertise=127.0.0.1:99",
+        "-disable-compression",
+    ]);
 
     let expected = format!(
         "==> Starting Serf agent...\n\

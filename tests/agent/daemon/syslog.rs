@@ -106,7 +106,11 @@ fn the_log_level_filters_syslog_records() {
         Kind::Fyrd,
         directory.path(),
         &rpc,
-        &["-log-level=warn", "-encrypt=AAECAwQFBgcICQoLDA0ODw=="],
+        &[
+            "-log-level=warn",
+            "-snapshot=",
+            "-encrypt=AAECAwQFBgcICQoLDA0ODw==",
+        ],
     );
     await_start(Kind::Fyrd, directory.path(), &rpc);
 

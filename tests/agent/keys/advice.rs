@@ -5,7 +5,7 @@ use std::thread;
 
 use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, until, wait_all_alive};
 
-const REJOIN_FLAGS: &str = "-snapshot=PATH -rejoin";
+const REJOIN_FLAGS: &str = "start it with -snapshot=PATH";
 const EXPORT_ADVICE: &str = "'fyrd keys export' on a host that took part in the rotation";
 
 fn agent(name: &str, key: &str) -> AgentBuilder {
@@ -19,21 +19,23 @@ fn rejoin_hints(agent: &Agent) -> usize {
 
 #[test]
 fn only_an_agent_that_cannot_rejoin_says_so_at_its_start() {
-    let bare = agent("bare", KEY_32).start();
+    let bare = agent("bare", KEY_32).arg("-snapshot=").start();
     assert_eq!(rejoin_hints(&bare), 1);
     for (name, flag) in [
         ("a", "-snapshot=snapshot".to_owned()),
         ("b", format!("-join={}", bare.address())),
         ("c", format!("-retry-join={}", bare.address())),
     ] {
-        assert_eq!(rejoin_hints(&agent(name, KEY_32).arg(&flag).start()), 0, "{flag}");
+        let agent = agent(name, KEY_32).args(["-snapshot=", &flag]).start();
+        assert_eq!(rejoin_hints(&agent), 0, "{flag}");
     }
+    assert_eq!(rejoin_hints(&agent("plain", KEY_32).start()), 0);
 }
 
 #[test]
 fn a_host_without_storage_returns_with_the_flags_that_a_rotation_advises() {
     let a = agent("a", KEY_32).start();
-    let mut b = agent("b", KEY_32).start();
+    let mut b = agent("b", KEY_32).arg("-snapshot=").start();
     b.cli(&["join", &a.address()]).success();
     wait_all_alive(&[&a, &b]);
 
@@ -130,14 +132,15 @@ fn a_failed_start_after_a_rotation_mentions_keys_only_if_they_can_be_the_cause()
 }
 
 #[test]
-fn replay_is_advised_only_for_a_host_with_a_snapshot() {
-    let a = agent("a", KEY_32).start();
-    let exit = agent("b", KEY_16)
-        .join(&a)
-        .try_start()
-        .expect_err("a failed start");
+fn replay_is_advised_only_for_a_host_with_a_snapshot_path() {
+    let a = agent("a", KEY_32).arg("-snapshot=").start();
     let advice = "If this host has a snapshot and is returning to its cluster, add -replay";
-    assert!(exit.output.contains(advice), "{}", exit.output);
+    for (flag, is_advised) in [(Some("-snapshot=snapshot"), true), (None, false)] {
+        let builder = agent("b", KEY_16).args(flag).join(&a);
+        let output = builder.try_start().expect_err("a failed start").output;
+        assert_eq!(output.contains(advice), is_advised, "{output}");
+        assert_eq!(output.contains("'fyrd keys recover'"), !is_advised, "{output}");
+    }
 
     let refusal = a.cli(&["keys", "use", "-here"]).stdout;
     assert!(
@@ -154,7 +157,7 @@ fn the_advised_join_after_a_leave_delivers_only_the_missed_events() {
     wait_all_alive(&[&a, &b]);
     a.cli(&["event", "-coalesce=false", "handled"]).success();
     b.wait_for_log("user-event: handled");
-    b.signal("INT");
+    b.cli(&["leave"]).success();
     b.wait_for_exit();
     a.cli(&["event", "-coalesce=false", "missed"]).success();
 

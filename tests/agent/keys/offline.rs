@@ -23,9 +23,10 @@ fn cluster(laptop: impl FnOnce(AgentBuilder, &Agent) -> AgentBuilder) -> [Agent;
     [lead, n2, lost, laptop]
 }
 
-/// The laptop dials a member that does not lead the rotation.
+/// The laptop dials a member that does not lead the rotation. With a snapshot, it would also find the lost host.
 fn retry_join(builder: AgentBuilder, seed: &Agent) -> AgentBuilder {
     builder.args([
+        "-snapshot=".to_owned(),
         format!("-retry-join={}", seed.address()),
         "-retry-interval=1s".to_owned(),
     ])

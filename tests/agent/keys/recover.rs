@@ -209,7 +209,7 @@ fn the_pipe_completes_half_finished_steps() {
 #[test]
 fn an_agent_without_storage_takes_the_key_with_a_warning_and_repeats_no_event() {
     let a = builder("a").start();
-    let mut b = builder("b").args(retry_join(&a)).start();
+    let mut b = builder("b").arg("-snapshot=").args(retry_join(&a)).start();
     assert_no_event_is_repeated(&a, &mut b, |b| {
         let doubts = b.cli(&["members"]).stderr;
         assert!(
@@ -227,7 +227,7 @@ fn an_agent_without_storage_takes_the_key_with_a_warning_and_repeats_no_event() 
 fn a_token_repeats_no_event_on_a_host_without_a_snapshot() {
     let mut builders = with_known_hosts(&["a", "b"]);
     let a = builders.remove(0).start();
-    let mut b = builders.remove(0).args(retry_join(&a)).start();
+    let mut b = builders.remove(0).arg("-snapshot=").args(retry_join(&a)).start();
     assert_no_event_is_repeated(&a, &mut b, |b| {
         recover(b, &a.cli(&["keys", "token", "b"]).success()).success();
     });

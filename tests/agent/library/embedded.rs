@@ -116,10 +116,17 @@ fn embedded_agents_support_events_queries_tags_keys_and_leave() {
     let (one, two) = (Port::reserve(), Port::reserve());
     let old = Key::parse(KEY_16).unwrap();
     let new = Key::parse(KEY_32).unwrap();
-    let a = block_on(builder_on(&one, "a").key(old.clone()).start()).unwrap();
+    let a = block_on(
+        builder_on(&one, "a")
+            .key(old.clone())
+            .stores_keys_itself()
+            .start(),
+    )
+    .unwrap();
     let seed = a.address().to_string();
     let b = builder_on(&two, "b")
         .key(old.clone())
+        .stores_keys_itself()
         .tag("role", "cache")
         .join([seed]);
     let b = block_on(b.start()).unwrap();
@@ -447,7 +454,13 @@ fn each_step_of_a_rotation_waits_for_a_member_that_restarts() {
     let directory = tempfile::tempdir().unwrap();
     let old = Key::parse(KEY_16).unwrap();
     let new = Key::parse(KEY_32).unwrap();
-    let a = block_on(builder_on(&one, "a").key(old.clone()).start()).unwrap();
+    let a = block_on(
+        builder_on(&one, "a")
+            .key(old.clone())
+            .stores_keys_itself()
+            .start(),
+    )
+    .unwrap();
     let b = builder_on(&two, "b").key(old.clone()).snapshot(directory.path());
     let start = || block_on(b.clone().join([a.address()]).start()).unwrap();
     let mut b = start();
@@ -486,11 +499,32 @@ fn each_step_of_a_rotation_waits_for_a_member_that_restarts() {
 }
 
 #[test]
+fn a_program_that_would_lose_a_new_key_refuses_it() {
+    let port = Port::reserve();
+    let old = Key::parse(KEY_16).unwrap();
+    let agent = block_on(builder_on(&port, "a").key(old.clone()).start()).unwrap();
+
+    let refused = block_on(agent.keys().install(&Key::parse(KEY_32).unwrap())).unwrap_err();
+    assert!(
+        format!("{refused:?}").contains("stores_keys_itself"),
+        "{refused:?}"
+    );
+    let keys = block_on(agent.keys().list()).unwrap();
+    assert!(matches!(&keys[..], [only] if only.key == old), "{keys:?}");
+}
+
+#[test]
 fn a_rotation_waits_only_once_for_a_member_that_stays_away() {
     let (one, two) = (Port::reserve(), Port::reserve());
     let old = Key::parse(KEY_16).unwrap();
     let new = Key::parse(KEY_32).unwrap();
-    let a = block_on(builder_on(&one, "a").key(old.clone()).start()).unwrap();
+    let a = block_on(
+        builder_on(&one, "a")
+            .key(old.clone())
+            .stores_keys_itself()
+            .start(),
+    )
+    .unwrap();
     let b = block_on(builder_on(&two, "b").key(old.clone()).join([a.address()]).start()).unwrap();
     block_on(b.leave()).unwrap();
     wait_for_status(&a, "b", MemberStatus::Left);
@@ -511,7 +545,7 @@ fn a_key_change_waits_for_a_member_that_left_while_this_agent_was_down() {
     let ports = [(); 3].map(|()| Port::reserve());
     let directory = tempfile::tempdir().unwrap();
     let builder_on = |port, name| builder_on(port, name).key(Key::parse(KEY_16).unwrap());
-    let seed = block_on(builder_on(&ports[0], "seed").start()).unwrap();
+    let seed = block_on(builder_on(&ports[0], "seed").stores_keys_itself().start()).unwrap();
     let start = |port, name| {
         let builder = builder_on(port, name).snapshot(directory.path().join(name));
         block_on(builder.join([seed.address()]).start()).unwrap()
@@ -548,6 +582,7 @@ fn a_member_that_is_forced_to_leave_counts_for_no_quorum_and_delays_no_key_chang
         builder_on(port, name)
             .profile("local")
             .key(Key::parse(KEY_16).unwrap())
+            .stores_keys_itself()
     };
     let a = block_on(builder_on(&ports[0], "a").start()).unwrap();
     let start = |port, name| block_on(builder_on(port, name).join([a.address()]).start()).unwrap();

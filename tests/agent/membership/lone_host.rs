@@ -136,7 +136,7 @@ fn queued_handlers_wait_for_the_rejoin_after_a_leave() {
 
 #[test]
 fn commands_warn_until_a_host_that_left_has_rejoined() {
-    let agent = start_alone(Some("INT"), &[]);
+    let agent = start_alone(Some("INT"), &["-rejoin=false"]);
     let assert_warnings = |warns| {
         for args in [
             &["members"][..],

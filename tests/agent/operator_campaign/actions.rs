@@ -14,6 +14,8 @@ pub struct Setup {
     /// `-keyring-file` and the `lan` profile, which detects failures quickly enough for `-offline`. Otherwise the hosts
     /// use `-encrypt` and `wan`.
     pub has_keyring_files: bool,
+    /// Fyrd hosts have `-snapshot` and `-rejoin`, like the packaged service, instead of the default snapshot.
+    pub has_snapshot_flags: bool,
     /// [`SERF_HOST`] runs Serf.
     pub has_serf: bool,
     /// `-handler-order=independent`.
@@ -56,6 +58,10 @@ pub enum Action {
     GoSilent(usize, usize),
     /// Starts the agent with a `-join` address at which no agent runs.
     FailToStart(usize),
+    /// Runs a stopped host for a moment under another name and without seeds, as after a wrong hostname from DHCP.
+    RunUnderOtherName(usize),
+    /// Gives a stopped host a new name for good. A peer has to join it.
+    Rename(usize),
     /// Waits until this host's snapshot is up to date, so that no run may be repeated after a crash.
     Flush(usize),
     /// Runs `force-leave` on the first host for the second.

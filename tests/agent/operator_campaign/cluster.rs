@@ -91,6 +91,8 @@ impl Cluster {
             Action::SendAndLeave(ref hosts, pause) => self.send_and_leave(hosts, pause),
             Action::GoSilent(host, sender) => self.go_silent(host, sender),
             Action::FailToStart(host) => self.fail_to_start(host),
+            Action::RunUnderOtherName(host) => self.run_under_other_name(host),
+            Action::Rename(host) => self.rename(host),
             Action::Flush(host) => self.flush(host),
             Action::ForceLeave(by, host) => self.force_leave(by, host),
             Action::AwaitFailure(by, host) => self.await_failure(by, host),
@@ -100,11 +102,15 @@ impl Cluster {
             Action::Reload(host, change) => self.reload(host, change),
             Action::DeleteSnapshot(host, join_mode) => self.delete_snapshot(host, join_mode),
             Action::CopySnapshot(host) => {
-                self.shell(host, "rm -rf backup && cp -a state backup");
+                let state = self.hosts[host].config.state_directory();
+                self.shell(host, &format!("rm -rf backup && cp -a {state} backup"));
                 self.events.copy_snapshot(host);
             }
             Action::RestoreSnapshot(host) => {
-                self.shell(host, "rm -r state && cp -a backup state");
+                let state = self.hosts[host].config.state_directory();
+                self.shell(host, &format!("rm -r {state} && cp -a backup {state}"));
+                // A key that is newer than the backup does not find a default snapshot.
+                self.hosts[host].needs_dial = self.hosts[host].config.has_default_snapshot();
                 self.events.restore_snapshot(host);
                 self.keys.lose_snapshot(host);
             }
@@ -344,6 +350,34 @@ impl Cluster {
         self.events.stop(number, false);
     }
 
+    /// The model sees no more than a longer stop, because the host must get its whole state back.
+    fn run_under_other_name(&mut self, number: usize) {
+        let host = &mut self.hosts[number];
+        let name = host.agent.name().to_owned();
+        let mut flags = host.config.flags();
+        flags.retain(|flag| !flag.starts_with("-retry-join"));
+
+        host.agent.rename(&format!("dhcp-{number}"));
+        self.journal.command(&host.label, start_command(host, &flags));
+        host.agent.set_args(flags);
+        host.agent.restart();
+        self.journal.command(&host.label, "kill -INT $agent");
+        host.agent.signal("INT");
+        host.agent.wait_for_exit();
+        host.agent.rename(&name);
+    }
+
+    /// The host keeps its keys, so only the model of events treats it as new.
+    fn rename(&mut self, number: usize) {
+        let host = &mut self.hosts[number];
+        let name = format!("{}r", host.agent.name());
+        self.journal
+            .note(format_args!("{} is renamed to {name}", host.label));
+        host.agent.rename(&name);
+        host.needs_dial = true;
+        self.events.lose_snapshot(number);
+    }
+
     pub fn force_leave(&mut self, by: usize, host: usize) {
         let name = self.hosts[host].agent.name().to_owned();
         self.cli(by, &["force-leave", &name]);
@@ -367,7 +401,8 @@ impl Cluster {
     }
 
     fn delete_snapshot(&mut self, number: usize, join_mode: JoinMode) {
-        self.shell(number, "rm -r state");
+        let state = self.hosts[number].config.state_directory();
+        self.shell(number, &format!("rm -r {state}"));
         self.hosts[number].config.seeds = self.seeds(0, join_mode);
         let host = &mut self.hosts[number];
         host.needs_dial = join_mode == JoinMode::IsDialled;

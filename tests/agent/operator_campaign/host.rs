@@ -8,6 +8,7 @@ use super::model::events::Observations;
 use super::model::jobs::{self, JOBS};
 use super::model::keys::Ring;
 use super::model::runs::{self, Run};
+use crate::support::agent::STATE_DIRECTORY;
 use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually};
 
 /// The key of the second cluster, which no rotation of the first one reaches.
@@ -29,6 +30,8 @@ pub struct Config {
     pub key: usize,
     /// The addresses for `-retry-join`.
     pub seeds: Vec<String>,
+    /// It keeps its snapshot, but gets other seeds, so it needs `-rejoin` after a leave.
+    pub has_changed_seeds: bool,
     pub deploy_minutes: u32,
     pub audit_version: u32,
 }
@@ -55,6 +58,7 @@ impl Config {
             setup,
             key,
             seeds,
+            has_changed_seeds: false,
             deploy_minutes: 10,
             audit_version: 0,
         }
@@ -63,6 +67,19 @@ impl Config {
     /// Serf keeps a rotated key only in a keyring file.
     pub fn has_keyring_file(&self) -> bool {
         self.setup.has_keyring_files || self.kind == Kind::Serf
+    }
+
+    pub fn has_default_snapshot(&self) -> bool {
+        !self.setup.has_snapshot_flags && self.kind == Kind::Fyrd
+    }
+
+    /// The directory that is, or holds, the snapshot.
+    pub fn state_directory(&self) -> &'static str {
+        if self.has_default_snapshot() {
+            STATE_DIRECTORY
+        } else {
+            "state"
+        }
     }
 
     pub fn flags(&self) -> Vec<String> {
@@ -78,7 +95,13 @@ impl Config {
             format!("-encrypt={}", *key(self.key).to_text())
         });
 
-        flags.extend(["-snapshot=state", "-rejoin", "-config-file=handlers.json"].map(str::to_owned));
+        flags.push("-config-file=handlers.json".to_owned());
+        if !self.has_default_snapshot() {
+            flags.push("-snapshot=state".to_owned());
+        }
+        if !self.has_default_snapshot() || self.has_changed_seeds {
+            flags.push("-rejoin".to_owned());
+        }
         if self.setup.has_independent_handlers && self.kind == Kind::Fyrd {
             flags.push("-handler-order=independent".to_owned());
         }

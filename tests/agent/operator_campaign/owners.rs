@@ -24,9 +24,10 @@ impl Cluster {
             .iter()
             .map(|&host| self.hosts[host].agent.address())
             .collect();
-        hosts
-            .iter()
-            .for_each(|&host| self.hosts[host].config.seeds = seeds.clone());
+        for &host in hosts {
+            self.hosts[host].config.seeds = seeds.clone();
+            self.hosts[host].config.has_changed_seeds = true;
+        }
         self.start_together(hosts);
 
         let mut sure = self.members(0);

@@ -32,11 +32,13 @@ struct Generator {
 }
 
 /// Half of the seeds have the default set-up and only Fyrd, a quarter have keyring files, and a quarter include Serf.
-/// Independently of that, a third start with one host, and a third shrink to one.
+/// Independently of that, a third start with one host, a third shrink to one, a third rename hosts, and a third
+/// have `-snapshot` and `-rejoin`.
 pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
     let mut rng = StdRng::seed_from_u64(seed);
     let setup = Setup {
         has_keyring_files: seed % 4 == 2 || seed % 8 == 7,
+        has_snapshot_flags: seed % 3 == 2,
         has_serf: seed % 4 == 3,
         has_independent_handlers: rng.random(),
         has_equal_names: rng.random(),
@@ -69,6 +71,9 @@ pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
     }
     if setup.starts_alone {
         rounds.insert(0, generator.growth());
+    }
+    if seed.is_multiple_of(3) {
+        rounds.push(generator.renames());
     }
     // A third of these seeds have also started with one host.
     if matches!(seed % 9, 2 | 4 | 6) {
@@ -142,6 +147,30 @@ impl Generator {
         hosts.retain(|&host| host < HOSTS && self.is_fyrd(host));
         hosts.shuffle(&mut self.rng);
         vec![Action::GoSilent(hosts[0], hosts[1])]
+    }
+
+    /// One host runs under a wrong name for a moment, and another gets a new name.
+    fn renames(&mut self) -> Task {
+        self.idle = self.members.clone();
+        self.idle.shuffle(&mut self.rng);
+        let mut round = Vec::new();
+        let mut tasks = vec![self.events()];
+        // The events come later, because gossip for the host's address would reach the wrong name.
+        if let Some(host) = self.take_fyrd(1) {
+            round = self.stop(&[host]);
+            round.push(Action::RunUnderOtherName(host));
+            tasks.push(vec![Action::Start(host)]);
+        }
+        if let Some(host) = self.take_fyrd(1) {
+            tasks.push(vec![
+                Action::Stop(vec![host], Signal::Int),
+                Action::ForceLeave(0, host),
+                Action::Rename(host),
+                Action::Start(host),
+            ]);
+        }
+        round.extend(self.interleave(tasks));
+        round
     }
 
     /// Host 0 works alone, and then the others join between events and queries.
@@ -398,7 +427,7 @@ fn the_nightly_seeds_cover_every_disruptive_action() {
     let actions = format!("{:?}", (0..150).map(generate).collect::<Vec<_>>());
     let kinds = "Install RotateOffline ConfigureKey Int Term Kill FailToStart ForceLeave Timeout Command \
                  DeleteSnapshot RestoreSnapshot AddHost IsDialled Move RestartTogether SendAndLeave GoSilent \
-                 Query AdoptKey Shrink(Int) Shrink(Kill)";
+                 RunUnderOtherName Rename( Query AdoptKey Shrink(Int) Shrink(Kill)";
     for kind in kinds.split(' ') {
         let count = actions.matches(kind).count();
         assert!(count >= 5, "{kind} occurs {count} times");

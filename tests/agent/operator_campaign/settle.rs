@@ -43,6 +43,7 @@ impl Cluster {
             host.needs_dial = false;
             if host.is_fyrd() {
                 host.config.seeds.clear();
+                host.config.has_changed_seeds = false;
             }
         }
         self.journal.note("settled");

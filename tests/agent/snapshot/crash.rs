@@ -133,11 +133,7 @@ fn assert_fault_detected_filtered(
 /// Changes a snapshot through the product's own API.
 fn rewrite(cluster: &Cluster, change: impl FnOnce(&mut Recorder, &StoredState) -> Marks) {
     let stored = cluster.subject.stored();
-    let settings = snapshot::SnapshotConfig {
-        path: cluster.subject.store(),
-        node: SUBJECT.to_owned(),
-        forget_left_members: true,
-    };
+    let settings = snapshot::SnapshotConfig::new(&cluster.subject.store(), SUBJECT);
     cluster.runtime.block_on(async {
         let (_, mut recorder) = snapshot::open(settings, Time::ZERO).expect("the store");
         let marks = change(&mut recorder, &stored);

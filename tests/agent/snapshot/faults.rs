@@ -32,11 +32,7 @@ fn count_from_env(variable: &str, sample: usize) -> usize {
 }
 
 fn settings(path: &Path) -> SnapshotConfig {
-    SnapshotConfig {
-        path: path.to_owned(),
-        node: "a".to_owned(),
-        forget_left_members: true,
-    }
+    SnapshotConfig::new(path, "a")
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {

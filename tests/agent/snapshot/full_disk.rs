@@ -48,11 +48,7 @@ fn on_a_small_disk(test: &str) -> Option<PathBuf> {
 }
 
 fn settings(path: &Path) -> SnapshotConfig {
-    SnapshotConfig {
-        path: path.to_owned(),
-        node: "a".to_owned(),
-        forget_left_members: true,
-    }
+    SnapshotConfig::new(path, "a")
 }
 
 fn marks(ltime: u64) -> Marks {

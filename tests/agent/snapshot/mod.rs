@@ -1,6 +1,7 @@
 //! The snapshot: what a restart preserves, even after crashes and on failing disks.
 
 mod back_to_serf;
+mod by_default;
 mod commands;
 mod crash;
 mod damage;
@@ -11,8 +12,10 @@ mod full_disk;
 mod idle;
 mod mixed_cluster;
 mod other_files;
+mod other_name;
 mod power_cuts;
 mod rejoin;
 mod serf_format;
 mod stop;
+mod stop_or_retire;
 mod sync_order;

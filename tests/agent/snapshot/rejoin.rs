@@ -13,10 +13,11 @@ fn start(name: &str) -> Agent {
 }
 
 #[test]
-fn after_a_leave_an_agent_stays_alone_until_a_start_with_rejoin() {
+fn with_serfs_rule_a_stopped_agent_stays_alone_until_a_start_with_rejoin() {
     let (a, mut b) = (start("a"), start("b"));
     b.cli(&["join", &a.address()]).success();
     wait_all_alive(&[&a, &b]);
+    b.write("agent.json", r#"{"rejoin_after_leave": false}"#);
     for signal in ["INT", "KILL"] {
         b.signal(signal);
         b.wait_for_exit();

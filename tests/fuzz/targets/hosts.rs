@@ -318,6 +318,7 @@ impl Host {
                 name: "self",
                 label: "",
                 has_foreign_snapshot: false,
+                former_names: &[],
             };
             let hosts = HostKeys::open(&path, identity, &driver).expect("a host key");
             let host = Host {

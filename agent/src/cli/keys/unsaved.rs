@@ -60,7 +60,7 @@ fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
             Some(KeysAtRestart::NoStorage) => (
                 "no snapshot and no keyring file",
                 "Put the current key in the configuration ('fyrd keys export' shows it), and add \
-                 -snapshot=PATH -rejoin -retry-join=MEMBER, so that the agent keeps future changes and rejoins \
+                 -snapshot=PATH -retry-join=MEMBER, so that the agent keeps future changes and rejoins \
                  after a restart. MEMBER is another member's address.",
             ),
             Some(KeysAtRestart::Unsaved) => (
@@ -126,7 +126,7 @@ mod tests {
         let all = warnings_by_cause(&reports);
         assert_eq!(all.len(), 2, "{all:?}");
         assert!(all[0].starts_with("c and d will lose this change at the next restart: no snapshot"));
-        assert!(all[0].contains("-snapshot=PATH -rejoin"));
+        assert!(all[0].contains("-snapshot=PATH"));
         assert!(all[1].starts_with("cannot tell whether e and f will keep"));
     }
 

@@ -85,6 +85,7 @@ impl Decoder<'_> {
                     format!("{group}.{key}")
                 };
                 self.decode_value(entry, &path, value);
+                entry.note_if_turned_off(&mut self.options);
             }
         }
 

@@ -65,6 +65,11 @@ macro_rules! options {
             pub ignored_key_flag: Option<String>,
             /// The settings that could provide a key, but stand inside the value of another option.
             pub embedded_settings: BTreeSet<EmbeddedSetting>,
+            /// The keys of the options that some source sets to empty or false, among those for which that differs from
+            /// leaving them out. See [`Entry::can_be_turned_off`].
+            pub turned_off: BTreeSet<&'static str>,
+            /// True if no source sets `node_name`, so that it holds the hostname.
+            pub is_named_after_host: bool,
         }
 
         /// All options. Do not reorder them: the configuration fingerprint and the order of errors depend on it.
@@ -225,13 +230,13 @@ options! {
         versions of Serf."
         { flag: "protocol", default: Literal("5"),
             validate: |o| Ok(limits::check_protocol(o.protocol).map(drop)?) }
-    Text snapshot_path: "Directory in which the agent saves its state. After a restart, it uses this snapshot
-        to rejoin the cluster and to avoid replaying old events. After a graceful leave, as with Ctrl-C, it
-        rejoins only with -rejoin."
-        { flag: "snapshot", value_placeholder: "<path>" }
-    Switch rejoin_after_leave: "Rejoin the cluster from the snapshot and catch up on events, even after a
-        graceful leave."
-        { flag: "rejoin" }
+    Text snapshot_path: "Directory in which the agent saves its members, keys and pending events, so that it rejoins and
+        catches up after a restart. An agent with an encryption key defaults to a directory in its user's state
+        directory, such as ~/.local/state/fyrd. An empty value turns that default off."
+        { flag: "snapshot", value_placeholder: "<path>", can_be_turned_off: true }
+    Switch rejoin_after_leave: "Rejoin the cluster from the snapshot even after 'fyrd leave', or with changed seeds.
+        If explicitly false, the agent does not even rejoin after a graceful stop, such as Ctrl-C."
+        { flag: "rejoin", can_be_turned_off: true }
     Choice enable_compression: "Do not compress messages to other members."
         { flag: "disable-compression", key_help: "Compress messages to other members." }
     Text role: "Deprecated: use -tag role=<role>."

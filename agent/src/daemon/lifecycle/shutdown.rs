@@ -13,11 +13,13 @@ use super::service_manager::{self, Notification};
 use super::signals::{Signal, Signals};
 use crate::daemon::Agent;
 use crate::daemon::log::console::Console;
+use crate::daemon::setup::snapshot::seeds_hash;
 use crate::scripts::survivor;
 use fyrd_core::node::Input;
 use fyrd_runtime::driver::StopReason;
 use fyrd_runtime::panics::{self, Panicked, supervise};
 use fyrd_runtime::problem::Problem;
+use fyrd_runtime::snapshot::LeaveCause;
 
 /// The exit code of an agent that could not start, or that stopped without a leave.
 pub(super) const EXIT_FAILURE: u8 = 1;
@@ -204,6 +206,8 @@ async fn handle_stop_signal(
         return (EXIT_FAILURE, scripts);
     }
 
+    let seeds = seeds_hash(&running.reloader.current_options());
+    running.agent.set_leave_cause(LeaveCause::Stop(seeds));
     let handlers = &running.agent.0.handlers;
     handlers.begin_leave();
     handlers.begin_shutdown();

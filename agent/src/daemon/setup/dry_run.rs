@@ -9,6 +9,7 @@ use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::findings::Findings;
 use super::findings::Severity::PreventsStartup;
+use super::snapshot::{self, Plan};
 use super::{ReloadableSettings, Setup, own_address};
 use crate::daemon::config::options::Options;
 use crate::daemon::log::syslog;
@@ -76,9 +77,10 @@ fn create_node(mut setup: Setup, findings: &mut Findings) -> Result<(), Problem>
         readiness::check_room_for_unready(&setup.node().tags)?;
     }
 
-    let snapshot = setup.snapshot.clone();
-    let chosen = own_address::choose(&mut setup, |node| {
-        Ok(snapshot.is_some_and(|path| Preview::read(&path, node).has_members_to_rejoin))
+    let plan = Plan::make(&setup)?;
+    let snapshot = plan.current_path().map(|path| snapshot::config(&setup, path));
+    let chosen = own_address::choose(&mut setup, || {
+        Ok(snapshot.is_some_and(|config| Preview::read(&config).has_members_to_rejoin))
     });
     if let Err(AddressError::Missing(problem)) = chosen {
         return Err(problem);

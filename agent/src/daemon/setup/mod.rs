@@ -11,6 +11,7 @@ pub(super) mod dry_run;
 pub mod findings;
 pub(super) mod keys;
 pub(super) mod own_address;
+pub(super) mod snapshot;
 pub mod validate;
 
 use std::net::SocketAddr;
@@ -65,6 +66,7 @@ impl ReloadableSettings {
     pub fn resolve(options: &mut Options, found: &mut Findings) -> ReloadableSettings {
         if options.node_name.is_empty() {
             options.node_name = gethostname::gethostname().to_string_lossy().into_owned();
+            options.is_named_after_host = true;
         }
 
         check_embedded_settings(options, found);
@@ -101,7 +103,7 @@ impl ReloadableSettings {
             found.warn([format!("Warning: '{name}' is too low. Setting to {seconds}s")]);
         });
 
-        if options.rejoin_after_leave && options.snapshot_path.is_empty() {
+        if options.rejoin_after_leave && !options.wants_snapshot() {
             found.warn_of_missing_option(Some("Warning: 'RejoinAfterLeave' enabled without snapshot file"));
         }
 
@@ -140,7 +142,7 @@ pub struct Setup {
     pub advertise: Option<SocketAddr>,
     /// The configuration of the node, with its keys and label.
     pub driver: DriverConfig,
-    /// The path of the snapshot, if there is one.
+    /// The path of the snapshot, if there is one. The start fills in that of a default snapshot.
     pub snapshot: Option<PathBuf>,
     /// The path of the tags file, if there is one.
     pub tags_file: Option<String>,
@@ -302,7 +304,6 @@ fn node_config(
         query_response_size_limit: limit_to_usize(options.query_response_size_limit),
         resolve_name_conflicts: !options.disable_name_resolution,
         disable_coordinates: options.disable_coordinates,
-        rejoin_after_leave: options.rejoin_after_leave,
         replay: options.replay_on_join,
         compress: options.enable_compression != Some(false),
         ..NodeConfig::new(&options.node_name, bind, profile, seed)
@@ -484,7 +485,7 @@ pub(super) fn always_waits_for_address(options: &Options) -> bool {
 }
 
 fn may_wait_for_address(options: &Options) -> bool {
-    always_waits_for_address(options) || !options.snapshot_path.is_empty()
+    always_waits_for_address(options) || options.wants_snapshot()
 }
 
 /// Reads the timing profile, and applies the options that override its values.

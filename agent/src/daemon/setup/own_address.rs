@@ -6,7 +6,6 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::Setup;
-use fyrd_core::node::NodeConfig;
 use fyrd_runtime::address::local::Scope;
 use fyrd_runtime::driver::{AddressError, AddressSettings, MissingAddressPolicy};
 use fyrd_runtime::snapshot::OpenError;
@@ -17,7 +16,7 @@ const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Sets the address that the node advertises first, and returns the address to bind to.
 pub(crate) fn choose(
     setup: &mut Setup,
-    has_stored_members: impl FnOnce(&NodeConfig) -> Result<bool, OpenError>,
+    has_stored_members: impl FnOnce() -> Result<bool, OpenError>,
 ) -> Result<SocketAddr, AddressError> {
     let if_missing = if super::always_waits_for_address(&setup.options) {
         MissingAddressPolicy::Wait

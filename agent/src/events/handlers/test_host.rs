@@ -16,7 +16,7 @@ use crate::events::test_node::TestNode;
 use crate::scripts::environment::RpcAccess;
 use crate::scripts::shell::{Shell, quoted};
 use fyrd_core::serf::{Event, MemberEventKind};
-use fyrd_runtime::snapshot::{Restored, Run, RunId, Stage, Watch};
+use fyrd_runtime::snapshot::{Restored, Run, RunId, SnapshotConfig, Stage, Watch};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -48,7 +48,7 @@ impl TestHost {
         };
         let node = TestNode::start(name, failed, |config| {
             config.restored =
-                Restored::open(Some(&directory.path().join("snapshot")), &config.endpoint.node).unwrap();
+                Restored::open(SnapshotConfig::new(&directory.path().join("snapshot"), name)).unwrap();
             config.has_seeds = cluster == ClusterState::Unreachable;
             snapshot = config.restored.watch.clone();
         });

@@ -73,6 +73,8 @@ struct Shared {
     primary_at_start: Option<Fingerprint>,
     /// The stored keyring's files in the snapshot directory, if there is a snapshot.
     stored: Option<StoredKeyring>,
+    /// The error for a new key, on an agent that has nowhere to store it and was not told to do without.
+    new_key_refusal: OnceLock<String>,
     /// Reads the key from the configuration as it is now, which the next start would use.
     read_configured: OnceLock<Box<dyn Fn() -> Option<Key> + Send + Sync>>,
     state: Mutex<State>,
@@ -206,6 +208,14 @@ impl KeyStore {
                 .is_some_and(|storage| storage.opens_with(key))
     }
 
+    /// Makes an agent without a keyring file and a snapshot refuse new keys from other members, with this error. A
+    /// restart would lose them, and lock the agent out.
+    pub fn refuse_new_keys(&self, reason: String) {
+        if !self.can_save() {
+            self.0.new_key_refusal.get_or_init(|| reason);
+        }
+    }
+
     /// Logs and records a reason to suspect that this agent, which has no key, was meant to have one.
     pub fn warn_of_missing_key(&self, reason: &str) {
         warn!(target: "agent", "{NO_KEY_WARNING}: {reason}");
@@ -254,6 +264,14 @@ impl KeyStore {
                 Ok(())
             });
             return saved.await?;
+        }
+
+        // A manual change recovers a host that is locked out already.
+        if let Some(reason) = self.0.new_key_refusal.get()
+            && !is_manual
+            && new.keys().any(|key| old.keys().all(|known| known != key))
+        {
+            return Err(reason.as_str().into());
         }
 
         if is_manual && self.can_save() {
@@ -595,7 +613,8 @@ impl Shared {
             },
             stored_keyring_note: match &state.unused {
                 Some(unused) => Some(unused.describe_with_retention(&files)),
-                None => is_stored.then_some(files),
+                None if is_stored => Some(files),
+                None => self.new_key_refusal.get().map(|reason| format!("none: {reason}")),
             },
             at_restart,
             restart_warning: warning,

@@ -1,9 +1,8 @@
 //! Opens this node's snapshot and reads the state of the last run.
 
+use std::fs::File;
 use std::num::NonZeroU64;
-use std::path::Path;
 
-use fyrd_core::node::NodeConfig;
 use fyrd_core::node::memory::PersistedState;
 use fyrd_core::serf::MemberStatus;
 use fyrd_keys::Keyring;
@@ -12,7 +11,7 @@ use tracing::{info, warn};
 use crate::clock;
 
 use crate::snapshot::codec::key_tag;
-use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, open};
+use crate::snapshot::{OpenError, Recorder, Rejoin, SnapshotConfig, Watch, open_reserved};
 
 /// The state restored from the snapshot, and the recorder for this run. Without a snapshot, all fields are
 /// empty.
@@ -22,10 +21,16 @@ pub struct Restored {
     pub memory: PersistedState,
     /// True if the last run ended with a leave.
     pub left: bool,
+    /// True if that leave was a stop, and the agent tells stops from retirements.
+    pub stopped: bool,
+    /// True if the node rejoins its members despite that leave.
+    pub rejoins: bool,
     /// True if the snapshot has members that the node does not rejoin, because it left gracefully.
     pub skips_rejoin_after_leave: bool,
     /// True if the last run had another node name.
     pub is_foreign: bool,
+    /// The other names whose state is set aside in the snapshot.
+    pub former_names: Vec<String>,
     /// The `key_tag` of the last run's primary key, if the snapshot has it.
     pub key: Option<NonZeroU64>,
     /// Records the state of this run.
@@ -35,22 +40,18 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Opens this node's snapshot, if it has one, and logs the warnings. This changes the snapshot, so a start
+    /// Opens this node's snapshot, and logs the warnings. This changes the snapshot, so a start
     /// uses [`PendingSnapshot`](super::PendingSnapshot).
     ///
     /// # Errors
-    /// Like [`open`].
-    pub fn open(path: Option<&Path>, node: &NodeConfig) -> Result<Restored, OpenError> {
-        let Some(path) = path else {
-            return Ok(Restored::default());
-        };
+    /// Like [`open`](crate::snapshot::open).
+    pub fn open(config: SnapshotConfig) -> Result<Restored, OpenError> {
+        Restored::open_reserved(config, None)
+    }
 
-        let config = SnapshotConfig {
-            path: path.to_owned(),
-            node: node.name.clone(),
-            forget_left_members: !node.rejoin_after_leave,
-        };
-        let (mut loaded, recorder) = open(config, clock::to_unix(clock::now()))?;
+    pub(super) fn open_reserved(config: SnapshotConfig, lock: Option<File>) -> Result<Restored, OpenError> {
+        let rejoin = config.rejoin;
+        let (mut loaded, recorder) = open_reserved(config, lock, clock::to_unix(clock::now()))?;
         for member in &mut loaded.memory.members {
             member.since = clock::from_unix(member.since);
         }
@@ -58,11 +59,20 @@ impl Restored {
         if let Some(backup) = &loaded.imported {
             info!(target: "serf", "Imported the Serf snapshot; the original is kept as {}", backup.display());
         }
+        if let Some(name) = &loaded.returned_from {
+            info!(target: "serf", "Restored the state that this node had before it ran as '{name}'");
+        }
+        let stopped = loaded.left && loaded.stop.is_some() && rejoin != Rejoin::Never;
         if loaded.not_rejoined > 0 {
+            let reason = if stopped {
+                "the seeds have changed since this node was stopped"
+            } else {
+                "this node left it gracefully"
+            };
             info!(
                 target: "serf",
-                "Not rejoining the cluster from the snapshot, because this node left it gracefully. To rejoin, start \
-                 with -rejoin (members in the snapshot: {})",
+                "Not rejoining the cluster from the snapshot, because {reason}. To rejoin, start with -rejoin (members \
+                 in the snapshot: {})",
                 loaded.not_rejoined
             );
         }
@@ -73,6 +83,9 @@ impl Restored {
         Ok(Restored {
             memory: loaded.memory,
             left: loaded.left,
+            stopped,
+            rejoins: rejoin.applies(loaded.stop),
+            former_names: loaded.former_names,
             skips_rejoin_after_leave: loaded.not_rejoined > 0,
             is_foreign: loaded.is_foreign,
             key: loaded.key,
@@ -81,7 +94,7 @@ impl Restored {
         })
     }
 
-    /// True if there are live members to rejoin. After a graceful leave, that requires `rejoin_after_leave`.
+    /// True if there are live members to rejoin. After a graceful leave, that depends on [`Rejoin`].
     pub fn has_members_to_rejoin(&self) -> bool {
         has_live_members(&self.memory)
     }

@@ -1,14 +1,13 @@
 //! Postpones the opening of a snapshot until all sockets are open, because opening changes it: the node takes it over,
 //! and the record of a leave is erased (docs/internals/storage.md#when-the-snapshot-is-opened).
 
-use std::path::{Path, PathBuf};
-
-use fyrd_core::node::NodeConfig;
+use std::fs::File;
 
 use super::last_run::{Restored, has_live_members};
+use super::{former_names, other_runs};
 use crate::clock;
 use crate::snapshot::serf_text::{self, ReadOptions};
-use crate::snapshot::{OpenError, directory, log};
+use crate::snapshot::{OpenError, SnapshotConfig, directory, log};
 
 /// The snapshot of a node whose sockets are not open yet.
 #[derive(Debug)]
@@ -16,31 +15,37 @@ pub struct PendingSnapshot(Stage);
 
 #[derive(Debug)]
 enum Stage {
-    Unopened { path: PathBuf, preview: Preview },
+    Unopened {
+        config: SnapshotConfig,
+        preview: Preview,
+        lock: Option<File>,
+    },
     Open(Box<Restored>),
 }
 
 impl PendingSnapshot {
-    /// Checks that no other agent has the snapshot. If it is Serf's file or has a complete log, this writes nothing.
+    /// Locks the snapshot, if there is one. If it is Serf's file or has a complete log, this changes nothing in it.
     ///
     /// Any other snapshot is opened now. A socket may need its directory, and only its store can show whether the node
     /// has members, and so may wait for an address.
     ///
     /// # Errors
     /// Like [`Restored::open`].
-    pub fn prepare(path: Option<&Path>, node: &NodeConfig) -> Result<PendingSnapshot, OpenError> {
-        if let Some(path) = path {
-            if path.is_dir() {
-                directory::lock_to_read(path)?;
-            }
-            let preview = Preview::read(path, node);
-            if preview.is_complete {
-                let path = path.to_owned();
-                return Ok(PendingSnapshot(Stage::Unopened { path, preview }));
-            }
-        }
+    pub fn prepare(config: Option<SnapshotConfig>) -> Result<PendingSnapshot, OpenError> {
+        let Some(config) = config else {
+            return Ok(PendingSnapshot(Stage::Open(Box::default())));
+        };
 
-        let restored = Restored::open(path, node)?;
+        let lock = directory::reserve(&config.path)?;
+        let preview = Preview::read(&config);
+        if preview.is_complete {
+            return Ok(PendingSnapshot(Stage::Unopened {
+                config,
+                preview,
+                lock,
+            }));
+        }
+        let restored = Restored::open_reserved(config, lock)?;
         Ok(PendingSnapshot(Stage::Open(Box::new(restored))))
     }
 
@@ -50,11 +55,15 @@ impl PendingSnapshot {
     ///
     /// # Errors
     /// Like [`Restored::open`].
-    pub fn find_members_to_rejoin(&mut self, node: &NodeConfig) -> Result<bool, OpenError> {
-        if let Stage::Unopened { path, preview } = &self.0
+    pub fn find_members_to_rejoin(&mut self) -> Result<bool, OpenError> {
+        if let Stage::Unopened {
+            config,
+            preview,
+            lock,
+        } = &mut self.0
             && preview.may_lack_members
         {
-            self.0 = Stage::Open(Box::new(Restored::open(Some(path), node)?));
+            self.0 = Stage::Open(Box::new(Restored::open_reserved(config.clone(), lock.take())?));
         }
         Ok(match &self.0 {
             Stage::Unopened { preview, .. } => preview.has_members_to_rejoin,
@@ -66,9 +75,9 @@ impl PendingSnapshot {
     ///
     /// # Errors
     /// Like [`Restored::open`].
-    pub fn open(self, node: &NodeConfig) -> Result<Restored, OpenError> {
+    pub fn open(self) -> Result<Restored, OpenError> {
         match self.0 {
-            Stage::Unopened { path, .. } => Restored::open(Some(&path), node),
+            Stage::Unopened { config, lock, .. } => Restored::open_reserved(config, lock),
             Stage::Open(restored) => Ok(*restored),
         }
     }
@@ -87,22 +96,22 @@ pub struct Preview {
 
 impl Preview {
     /// Reads Serf's file or the log of a snapshot, which an agent may be using.
-    pub fn read(path: &Path, node: &NodeConfig) -> Preview {
-        let preview = if path.is_file() {
-            Preview::of_serf_file(path, node)
+    pub fn read(config: &SnapshotConfig) -> Preview {
+        let preview = if config.path.is_file() {
+            Preview::of_serf_file(config)
         } else {
-            Preview::of_log(path, node)
+            Preview::of_log(config)
         };
         preview.unwrap_or_default()
     }
 
-    fn of_serf_file(path: &Path, node: &NodeConfig) -> Option<Preview> {
+    fn of_serf_file(config: &SnapshotConfig) -> Option<Preview> {
         let reading = ReadOptions {
-            node: Some(&node.name),
-            rejoin_after_leave: node.rejoin_after_leave,
+            node: Some(&config.node),
+            rejoin_after_leave: config.rejoin.applies(None),
             now: clock::to_unix(clock::now()),
         };
-        let text = serf_text::read(path, reading).ok()?;
+        let text = serf_text::read(&config.path, reading).ok()?;
         Some(Preview {
             has_members_to_rejoin: has_live_members(&text.memory),
             is_complete: true,
@@ -110,16 +119,31 @@ impl Preview {
         })
     }
 
-    fn of_log(path: &Path, node: &NodeConfig) -> Option<Preview> {
-        let log = log::read(path).ok()?;
-        let image = log.image?;
+    fn of_log(config: &SnapshotConfig) -> Option<Preview> {
+        let log = log::read(&config.path).ok()?;
+        let current = log.image?;
+        let is_complete = current.is_intact && !log.is_truncated;
+        let image = if other_runs::is_bypassed(&config.path) {
+            None
+        } else if current.owner.node == config.node {
+            Some(current)
+        } else {
+            former_names::find(&config.node, &config.path, &current)
+        };
+        let Some(image) = image else {
+            return Some(Preview {
+                is_complete,
+                ..Preview::default()
+            });
+        };
+
         let (persisted, _) = image.persisted_state(clock::to_unix(clock::now()));
-        let is_own = image.owner.node == node.name;
         let has_members = has_live_members(&persisted);
+        let rejoins = !image.left || config.rejoin.applies(image.checkpoint.stop);
         Some(Preview {
-            has_members_to_rejoin: is_own && has_members && (node.rejoin_after_leave || !image.left),
-            is_complete: image.is_intact && !log.is_truncated,
-            may_lack_members: is_own && !has_members && !image.left,
+            has_members_to_rejoin: has_members && rejoins,
+            is_complete,
+            may_lack_members: !has_members && !image.left,
         })
     }
 }

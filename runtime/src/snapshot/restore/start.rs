@@ -2,6 +2,7 @@
 //! first batch, and starts the writer thread.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::{io, mem};
@@ -11,12 +12,13 @@ use rand::rngs::SysRng;
 use tokio::sync::watch;
 
 use super::recovery::{self, Recovered};
+use super::{former_names, other_runs};
 use crate::panics::supervise_thread;
 use crate::snapshot::backlog::Runs;
 use crate::snapshot::batch::Batch;
 use crate::snapshot::directory::SnapshotDirectory;
 use crate::snapshot::disk::Disk;
-use crate::snapshot::error::{OpenError, StorageError};
+use crate::snapshot::error::{OpenError, StorageError, close};
 use crate::snapshot::image::{Image, Owner, UNKNOWN_IDENTITY};
 use crate::snapshot::mailbox::Mailbox;
 use crate::snapshot::recorder::Recorder;
@@ -28,8 +30,8 @@ use fyrd_core::serf::MemberStatus;
 use fyrd_core::time::Time;
 
 /// See [`crate::snapshot::open`].
-pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), OpenError> {
-    let prepared = import::prepare(&config, now)?;
+pub fn open(config: SnapshotConfig, lock: Option<File>, now: Time) -> Result<(Loaded, Recorder), OpenError> {
+    let prepared = import::prepare(&config, lock, now)?;
     let text = prepared.text.unwrap_or_default();
     let mut loaded = Loaded {
         imported: prepared.backup,
@@ -68,15 +70,29 @@ fn open_directory(
 ) -> Result<Recorder, OpenError> {
     let path = &directory.path;
     loaded.warnings.extend(directory.warning.clone());
-    let Recovered { image, store } = recovery::recover(&directory, loaded)?;
+    let is_bypassed = other_runs::is_bypassed(path);
+    let recovered = recovery::recover(&directory, loaded)?;
+    let written = recovered.image.checkpoint.written;
+    let Recovered { image, store } = if is_bypassed {
+        former_names::forget_former_names(path);
+        recovered
+    } else {
+        switch_name(recovered, &config.node, path, loaded)
+    };
+
     load_persisted_state(&image, path, now, loaded);
+    let has_later_run = config.binding.is_some()
+        && other_runs::skip_later_runs(path, &config.node, written, now, &mut loaded.memory);
     let stored_runs = image.runs();
     // Free the entries now, because writing the log needs the same amount of memory again.
     drop(image.entries);
 
     let mut changes = Batch::default();
     let owner = take_ownership(image.owner, &config.node, path, &mut changes, loaded)?;
-    let runs = resumable_runs(stored_runs, &mut changes, loaded);
+    if is_bypassed {
+        forget_outdated_state(path, &mut changes, loaded);
+    }
+    let runs = resumable_runs(stored_runs, is_bypassed || has_later_run, &mut changes, loaded);
     if matches!(&store, Ok(Some(store)) if store.has_outdated_runs()) {
         let path = path.display();
         loaded.warnings.push(format!(
@@ -84,8 +100,11 @@ fn open_directory(
              meantime"
         ));
     }
-    let skips_rejoin = loaded.left && config.forget_left_members;
-    changes.left = skips_rejoin && !loaded.memory.members.is_empty();
+    let skips_rejoin = loaded.left && !config.rejoin.applies(loaded.stop);
+    if skips_rejoin && !loaded.memory.members.is_empty() {
+        changes.left = true;
+        changes.stop = loaded.stop;
+    }
     changes.marks = loaded.memory.marks;
 
     let written_at = worker::now();
@@ -94,12 +113,20 @@ fn open_directory(
         Ok(None) => {
             let mut batch = Batch::of(loaded.memory.clone());
             batch.left = changes.left;
+            batch.stop = changes.stop;
             batch.key = loaded.key;
             runs.record_all(&mut batch);
             Disk::create(&directory, &owner, &batch, written_at)
         }
         Err(error) => Err(error),
     };
+
+    if disk.is_ok() {
+        former_names::remove(path, &config.node);
+        if is_bypassed {
+            other_runs::clear_bypassed(path);
+        }
+    }
 
     let former_members = if skips_rejoin {
         mem::take(&mut loaded.memory.members)
@@ -111,8 +138,35 @@ fn open_directory(
         .filter(|member| member.status != MemberStatus::Left)
         .count();
     let mut recorder = spawn_worker(config, loaded, Some(directory), owner, disk, runs)?;
-    recorder.keep_former_members(former_members);
+    recorder.keep_former_members(former_members, loaded.stop);
     Ok(recorder)
+}
+
+/// Sets the state of another name aside. Returns the state that was set aside for `node`, if there is one, without a store.
+fn switch_name(current: Recovered, node: &str, path: &Path, loaded: &mut Loaded) -> Recovered {
+    let Some(image) = former_names::switch_to(node, path, &current.image, loaded) else {
+        return current;
+    };
+    loaded.returned_from = Some(current.image.owner.node);
+    let store = current.store.map(|store| {
+        close(store);
+        None
+    });
+    Recovered { image, store }
+}
+
+/// Makes the node start like a new one, because it has run without this snapshot, and may have handled any event since.
+fn forget_outdated_state(path: &Path, changes: &mut Batch, loaded: &mut Loaded) {
+    let path = path.display();
+    loaded.warnings.push(format!(
+        "this node has run without the snapshot {path}, so that is out of date: keeping its keys and clocks, but \
+         discarding its members ({}); use -join to join a cluster",
+        loaded.memory.members.len()
+    ));
+    for name in loaded.memory.forget_members() {
+        changes.note(Record::ForgetMember(name));
+    }
+    loaded.memory.marks = other_runs::skipping_history(loaded.memory.marks);
 }
 
 /// Decodes the node's state into `loaded`.
@@ -120,6 +174,7 @@ fn load_persisted_state(image: &Image, path: &Path, now: Time, loaded: &mut Load
     let (persisted, invalid) = image.persisted_state(now);
     loaded.memory = persisted;
     loaded.left = image.left;
+    loaded.stop = image.checkpoint.stop;
     loaded.key = image.checkpoint.key;
     if image.is_intact && invalid > 0 {
         let path = path.display();
@@ -164,13 +219,19 @@ fn take_ownership(
     })
 }
 
-/// Returns the stored handler runs that this node resumes, and adds the removal of damaged or foreign ones to
-/// `changes`.
-fn resumable_runs(stored: BTreeMap<RunId, Option<Run>>, changes: &mut Batch, loaded: &mut Loaded) -> Runs {
+/// Returns the stored handler runs that this node resumes, and adds the removal of damaged, foreign or outdated
+/// ones to `changes`.
+fn resumable_runs(
+    stored: BTreeMap<RunId, Option<Run>>,
+    is_outdated: bool,
+    changes: &mut Batch,
+    loaded: &mut Loaded,
+) -> Runs {
     let mut own = BTreeMap::new();
     for (id, run) in stored {
         if let Some(run) = run
             && !loaded.is_foreign
+            && !is_outdated
         {
             own.insert(id, Arc::new(run));
         } else {
@@ -181,6 +242,8 @@ fn resumable_runs(stored: BTreeMap<RunId, Option<Run>>, changes: &mut Batch, loa
     if !changes.runs.is_empty() {
         let why = if loaded.is_foreign {
             "belong to another node"
+        } else if is_outdated {
+            "are out of date"
         } else {
             "are damaged"
         };

@@ -59,6 +59,7 @@ def start_cluster(stack: ExitStack, binary: Path, networks: dict[str, Network]) 
             "bind": networks[site].address(index),
             "rpc_addr": f"{networks[site].rpc_address}:{8000 + index}",
             "encrypt_key": key,
+            "snapshot_path": "",
             "retry_join": [networks["fra"].address(0)],
             "tags": {"role": role, "dc": site, "http": "8080"},
             "checks": [{"name": role, "command": "test ! -e sick"}],

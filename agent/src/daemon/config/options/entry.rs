@@ -31,6 +31,9 @@ pub struct Entry {
     pub min_duration: Duration,
     /// True if a reload can change the option.
     pub is_reloadable: bool,
+    /// True if an explicit empty value or `false` turns off what the agent does by default. As with all options, it does
+    /// not override a value from another source.
+    pub can_be_turned_off: bool,
     /// Validates the option's value.
     pub validate: fn(&Options) -> Result<(), Problem>,
     /// Validates a JSON object that defines an event handler, a health check or a template.
@@ -100,6 +103,7 @@ pub(super) const ENTRY_DEFAULTS: Entry = Entry {
     separator: ',',
     min_duration: Duration::ZERO,
     is_reloadable: false,
+    can_be_turned_off: false,
     validate: |_| Ok(()),
     validate_definition: |_| Ok(()),
     example: "",
@@ -118,6 +122,18 @@ impl Entry {
         }
         let name = if self.flag.is_empty() { self.key } else { self.flag };
         Some(format!("FYRD_{}", name.to_uppercase().replace('-', "_")))
+    }
+
+    /// Records in `options` if the value that a source has just given to this option turns it off.
+    pub fn note_if_turned_off(&self, options: &mut Options) {
+        let is_off = match self.kind {
+            OptionKind::Text(place) => place(options).is_empty(),
+            OptionKind::Switch(place) => !*place(options),
+            _ => false,
+        };
+        if is_off && self.can_be_turned_off {
+            options.turned_off.insert(self.key);
+        }
     }
 
     /// True if the option takes several values.

@@ -37,6 +37,7 @@ impl Options {
         }
         self.embedded_settings
             .extend(std::mem::take(&mut over.embedded_settings));
+        self.turned_off.append(&mut over.turned_off);
     }
 
     /// Merges the environment and the flags into the options from files. A key file takes precedence over a key in the
@@ -54,6 +55,16 @@ impl Options {
     /// True if one of the [`ENCRYPTION_KEY_OPTIONS`](super::ENCRYPTION_KEY_OPTIONS) is set.
     pub fn has_key(&self) -> bool {
         !(self.encrypt_key.is_empty() && self.encrypt_key_file.is_empty() && self.keyring_file.is_empty())
+    }
+
+    /// True if the options name a snapshot, or turn the default one off.
+    pub fn has_snapshot_setting(&self) -> bool {
+        !self.snapshot_path.is_empty() || self.turned_off.contains("snapshot_path")
+    }
+
+    /// True if the agent keeps a snapshot: a configured one, or the default one of an agent with a key.
+    pub fn wants_snapshot(&self) -> bool {
+        !self.snapshot_path.is_empty() || self.has_key() && !self.has_snapshot_setting()
     }
 
     /// A warning if the environment and the files set different encryption keys. The environment's key wins.

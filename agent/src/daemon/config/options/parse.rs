@@ -30,7 +30,8 @@ impl Options {
         Ok(options)
     }
 
-    /// Reads the options from environment variables. Empty variables are ignored, except that an empty key is an error.
+    /// Reads the options from environment variables. Empty variables are ignored, except that an empty key is an error,
+    /// and an empty path can turn a default off.
     pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Result<Options, Problem> {
         let mut options = Options::default();
         for entry in TABLE {
@@ -43,6 +44,9 @@ impl Options {
 
             entry.reject_empty_key(&name, &text)?;
             let texts = entry.split_env_value(&text);
+            if texts.is_empty() && matches!(entry.kind, OptionKind::Text(_)) {
+                entry.note_if_turned_off(&mut options);
+            }
             options
                 .embedded_settings
                 .extend(EmbeddedSetting::in_values(entry, &name, &texts));
@@ -91,6 +95,7 @@ impl Entry {
             }
             OptionKind::Source | OptionKind::Ignored => {}
         }
+        self.note_if_turned_off(options);
         Ok(())
     }
 

@@ -7,6 +7,22 @@ use crate::scripts::environment::SECRET_VARIABLES;
 use fyrd_runtime::problem::Problem;
 
 #[test]
+fn an_empty_snapshot_path_turns_off_the_default_but_not_a_path_from_another_source() {
+    let from = |name: &str, text: &str| {
+        Options::from_environment(|asked| (asked == name).then(|| text.to_owned())).unwrap()
+    };
+    let mut options = from("FYRD_ENCRYPT_KEY", "key");
+    assert!(options.wants_snapshot() && !Options::default().wants_snapshot());
+    options.merge(from("FYRD_SNAPSHOT", ""));
+    assert!(!options.wants_snapshot());
+
+    let mut options = from("FYRD_SNAPSHOT", "path");
+    options.merge(from("FYRD_SNAPSHOT", ""));
+    assert_eq!(options.snapshot_path, "path");
+    assert_eq!(from("FYRD_REJOIN", ""), Options::default());
+}
+
+#[test]
 fn every_option_has_a_unique_name() {
     let columns: [fn(&Entry) -> String; 3] = [
         |row| row.key.to_owned(),
@@ -237,7 +253,10 @@ fn every_option_can_come_from_the_environment() {
         let text = sample_value(entry);
         let found = Options::from_environment(|asked| (asked == name).then(|| text.to_owned()));
         assert_eq!(found, Ok(options_with_only(entry)), "{name}");
-        if !matches!(entry.key, "encrypt_key" | "encrypt_key_file" | "keyring_file") {
+        if !matches!(
+            entry.key,
+            "encrypt_key" | "encrypt_key_file" | "keyring_file" | "snapshot_path"
+        ) {
             let found = Options::from_environment(|asked| (asked == name).then(String::new));
             assert_eq!(found, Ok(Options::default()), "{name}");
         }

@@ -25,6 +25,11 @@ pub(super) fn print_banner(setup: &Setup, encrypted: bool, console: &Console) {
         "                   Snapshot: {}",
         setup.snapshot.is_some()
     ));
+    if setup.options.snapshot_path.is_empty()
+        && let Some(path) = &setup.snapshot
+    {
+        console.detail(&format!("              Snapshot path: '{}'", path.display()));
+    }
     console.detail(&format!("                    Profile: {}", node.profile.name));
     console.detail(&format!("Message Compression Enabled: {}", node.compress));
     if let Some(settings) = &setup.mdns {

@@ -21,8 +21,15 @@ const RETRY_JOIN_ADVICE: &str = "With -retry-join instead of -join (retry_join i
 
 /// The advice about a different key for an agent that exits, and so cannot take key commands.
 const CONFIGURE_KEY_ADVICE: &str = "If the key was rotated, get the current key with 'fyrd keys export' on a host \
-    that took part in the rotation, and configure it. If this host has a snapshot and is returning to its \
-    cluster, add -replay for one start, so that it gets the events that it missed.";
+    that took part in the rotation, and configure it.";
+
+/// What follows that advice for an agent with a snapshot path, or without a snapshot.
+const REPLAY_ADVICE: &str = "If this host has a snapshot and is returning to its cluster, add -replay for one start, so \
+    that it gets the events that it missed.";
+
+/// What follows it for an agent with the default snapshot, which a new key does not find.
+const RECOVER_ADVICE: &str = "If this host is returning to its cluster, it gets the events that it missed only if you keep \
+    its configured key: start it with -retry-join instead of -join, and pipe the current key to 'fyrd keys recover'.";
 
 /// Joins the members of `start_join`. Returns `None` if the start continues. Otherwise returns the join's
 /// error, or the exit code after a signal.
@@ -52,7 +59,7 @@ pub(super) async fn first_join(
                 }
                 Err(error) => {
                     // Only causes also reach the log of a host that boots unattended.
-                    let advice = join_advice(&agent.0.driver, &error, has_members_to_rejoin).await;
+                    let advice = join_advice(setup, &agent.0.driver, &error, has_members_to_rejoin).await;
                     return Some(Err(Problem::from(error.to_string()).with_causes(advice)));
                 }
             },
@@ -70,7 +77,12 @@ pub(super) async fn first_join(
 }
 
 /// The advice for a failed first join: about the key if that can be the cause, and otherwise about `-retry-join`.
-async fn join_advice(driver: &Handle, error: &JoinError, has_members_to_rejoin: bool) -> Vec<String> {
+async fn join_advice(
+    setup: &Setup,
+    driver: &Handle,
+    error: &JoinError,
+    has_members_to_rejoin: bool,
+) -> Vec<String> {
     let mut lines = Vec::new();
     if matches!(driver.read(Node::key_may_explain_failed_join).await, Ok(true)) {
         // A failed start prints no log, so the error has to say which key was used.
@@ -79,7 +91,13 @@ async fn join_advice(driver: &Handle, error: &JoinError, has_members_to_rejoin: 
 
     // Even a host that has the key gets this advice, because `keys use` needs a running agent.
     if !lines.is_empty() || matches!(error, JoinError::OtherKey { .. }) {
-        lines.push(CONFIGURE_KEY_ADVICE.to_owned());
+        let has_default_snapshot = setup.snapshot.is_some() && setup.options.snapshot_path.is_empty();
+        let catch_up = if has_default_snapshot {
+            RECOVER_ADVICE
+        } else {
+            REPLAY_ADVICE
+        };
+        lines.push(format!("{CONFIGURE_KEY_ADVICE} {catch_up}"));
     } else if has_members_to_rejoin {
         lines.push(RETRY_JOIN_ADVICE.to_owned());
     }

@@ -28,6 +28,7 @@ use crate::daemon::servers::dns::DnsListener;
 use crate::daemon::servers::http::HttpListener;
 use crate::daemon::setup::Setup;
 use crate::daemon::setup::own_address::{self, AddressWaiter};
+use crate::daemon::setup::snapshot::{self, Plan};
 use crate::daemon::status::silent_sites;
 use crate::daemon::{Agent, telemetry};
 use crate::events::directory::HandlerDirectory;
@@ -100,20 +101,27 @@ async fn open_components(
     signals: &mut Signals,
     console: &Console,
 ) -> Result<Option<OpenedComponents>, Problem> {
+    let plan = Plan::make(setup).map_err(|problem| problem.about("Failed to start the Serf agent"))?;
+    setup.snapshot = plan.current_path().map(Into::into);
     tokio::select! {
         biased;
         () = predecessor::wait_for_exit(setup) => {}
         () = signals.wait_for_stop(|| reload.request()) => return Ok(None),
     }
 
-    let mut snapshot =
-        PendingSnapshot::prepare(setup.snapshot.as_deref(), setup.node()).map_err(snapshot_error)?;
+    let placement = plan.apply(setup).map_err(snapshot_error)?;
+    setup.snapshot.clone_from(&placement.path);
+    let config = setup
+        .snapshot
+        .as_deref()
+        .map(|path| snapshot::config(setup, path));
+    let mut snapshot = PendingSnapshot::prepare(config).map_err(snapshot_error)?;
     let Some(checks) = first_checks::start(setup, signals, || reload.request()).await? else {
         return Ok(None);
     };
 
     // The address to announce is chosen first, so that no socket is opened if there is none.
-    let chosen = own_address::choose(setup, |node| snapshot.find_members_to_rejoin(node));
+    let chosen = own_address::choose(setup, || snapshot.find_members_to_rejoin());
     let bind = chosen.map_err(|error| match error {
         AddressError::Missing(problem) => node_error(problem),
         AddressError::Snapshot(error) => snapshot_error(error),
@@ -133,10 +141,13 @@ async fn open_components(
     let http = listen_for_http(setup, console).await?;
     let dns = listen_for_dns(setup, console).await?;
 
-    setup.driver.restored = snapshot.open(setup.node()).map_err(snapshot_error)?;
+    setup.driver.restored = snapshot.open().map_err(snapshot_error)?;
     let has_keys = setup.driver.endpoint.keyring.is_some();
     let has_members_to_rejoin = setup.driver.restored.has_members_to_rejoin();
     let instance = create_node(setup, sockets).map_err(node_error)?;
+    if let Some(refusal) = placement.confirm(&setup.options) {
+        instance.handle.key_store().refuse_new_keys(refusal);
+    }
 
     let agent = create_agent(setup, &instance, has_keys, checks, console)?;
     Ok(Some(OpenedComponents {

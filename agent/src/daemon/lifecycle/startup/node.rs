@@ -64,7 +64,7 @@ pub(super) fn create_node(setup: &mut Setup, sockets: Sockets) -> Result<Instanc
         warn_if_all_members_left(&config.restored);
         if setup.snapshot.is_none() {
             info!(target: "agent", "This agent has no snapshot and no seeds, so it will not rejoin its cluster after a \
-                restart. To change that, start it with -snapshot=PATH -rejoin before you join the cluster");
+                restart. To change that, start it with -snapshot=PATH before you join the cluster");
         }
     }
 
