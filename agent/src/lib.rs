@@ -4,17 +4,17 @@
 
 #[cfg(unix)]
 mod accounts;
-pub mod checks;
+mod checks;
 pub mod cli;
 mod cpu_time;
 pub mod daemon;
 pub mod definition;
 pub mod dns;
-pub mod events;
-pub mod go;
+mod events;
+mod go;
 mod hidden_keys;
-pub mod http;
-pub mod listen;
+mod http;
+mod listen;
 #[cfg(test)]
 #[path = "../../runtime/src/logged.rs"]
 mod logged;
@@ -22,8 +22,8 @@ mod look_alike;
 mod pattern;
 pub mod rpc;
 mod sandbox;
-pub mod scripts;
+mod scripts;
 mod secret;
 mod suggest;
-pub mod templates;
+mod templates;
 mod unreadable;

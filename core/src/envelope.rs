@@ -351,13 +351,7 @@ impl Envelope {
         }
     }
 
-    /// Decrypts a stream message. The error is the answer to send to the peer.
-    pub fn open_stream(&self, from: SocketAddr, received: Received) -> Result<Opened, String> {
-        self.unseal_stream(from, received)
-            .map_err(|error| error.to_string())
-    }
-
-    /// Like [`Envelope::open_stream`], but the error also tells how the encryption of the two nodes differs.
+    /// Decrypts a stream message. The error tells how the encryption of the two nodes differs.
     pub fn unseal_stream(&self, from: SocketAddr, received: Received) -> Result<Opened, Sealed> {
         Ok(self.decrypt_stream_with_key(from, received)?.0)
     }
@@ -495,24 +489,24 @@ mod tests {
         let plain = || Received::Plain(Box::default());
         let ours = envelope(Some(KEY), "");
 
-        let mut opened = ours.open_stream(from(), sealed(KEY)).unwrap();
+        let mut opened = ours.unseal_stream(from(), sealed(KEY)).unwrap();
         assert_eq!(opened.message(), Ok(StreamMessage::Err("x")));
 
         for (refused, text) in [
             (
-                ours.open_stream(from(), sealed(OTHER_KEY)),
+                ours.unseal_stream(from(), sealed(OTHER_KEY)),
                 "No installed keys could decrypt the message",
             ),
             (
-                ours.open_stream(from(), plain()),
+                ours.unseal_stream(from(), plain()),
                 "Encryption is configured but remote state is not encrypted",
             ),
             (
-                envelope(None, "").open_stream(from(), sealed(KEY)),
+                envelope(None, "").unseal_stream(from(), sealed(KEY)),
                 "Remote state is encrypted and encryption is not configured",
             ),
         ] {
-            assert_eq!(refused.unwrap_err(), text);
+            assert_eq!(refused.unwrap_err().to_string(), text);
         }
     }
 }

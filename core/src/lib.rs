@@ -118,11 +118,9 @@ pub mod envelope;
 mod hash;
 #[doc(hidden)]
 pub mod msgpack;
-#[doc(hidden)]
-pub mod names;
+mod names;
 pub mod node;
-#[doc(hidden)]
-pub mod outbox;
+mod outbox;
 #[doc(hidden)]
 pub mod re2;
 #[doc(hidden)]

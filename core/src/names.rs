@@ -163,11 +163,6 @@ impl<T: Named + Clone> NameTable<T> {
         self.index.len()
     }
 
-    /// Returns true if the table has no entries.
-    pub fn is_empty(&self) -> bool {
-        self.index.is_empty()
-    }
-
     /// The id of this name.
     pub fn find(&self, name: &str) -> Option<Id<T>> {
         let slots = &self.slots;
@@ -192,12 +187,6 @@ impl<T: Named + Clone> NameTable<T> {
     /// The entry with this name.
     pub fn by_name(&self, name: &str) -> Option<&T> {
         self.get(self.find(name)?)
-    }
-
-    /// The entry with this name.
-    pub(crate) fn by_name_mut(&mut self, name: &str) -> Option<&mut T> {
-        let id = self.find(name)?;
-        self.get_mut(id)
     }
 
     /// Adds an entry. The caller must make sure that the table has no entry with this name.
@@ -264,8 +253,6 @@ mod tests {
         let _ = (table.get(id), table.by_name("a"), table.iter().count());
         assert!(!is_counted(&table));
         table.get_mut(id);
-        assert!(is_counted(&table));
-        table.by_name_mut("a");
         assert!(is_counted(&table));
         table.remove(id);
         assert!(is_counted(&table));

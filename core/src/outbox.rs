@@ -22,11 +22,6 @@ impl<T> Outbox<T> {
         self.0.len()
     }
 
-    /// Returns true if the queue is empty.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Appends an entry.
     pub fn push_back(&mut self, entry: T) {
         self.0.push_back(entry);

@@ -38,7 +38,7 @@ const PUBLIC_PREFIX: &str = "x25519:";
 /// The prefix of an encoded private key.
 const SECRET_PREFIX: &str = "x25519-secret:";
 
-/// The prefix of an encoded private key from before a renewal. Older versions skip such a line.
+/// The prefix of an encoded private key from before a renewal.
 const PREVIOUS_PREFIX: &str = "x25519-previous:";
 
 /// The maximum number of previous key pairs in a file.

@@ -158,7 +158,7 @@ impl KnownHosts {
         self.records.iter().map(|(number, line)| (*number, line.as_str()))
     }
 
-    /// The comments. Records that older versions must not report as invalid have this form.
+    /// The comments. Some records have this form in version 1 of the file.
     #[doc(hidden)]
     pub fn comments_mut(&mut self) -> &mut Vec<String> {
         &mut self.comments

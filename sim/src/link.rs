@@ -443,7 +443,7 @@ impl Links {
     }
 
     /// Returns true if no link is cut, and hardly any packet is lost.
-    pub(crate) fn is_calm(&self) -> bool {
+    pub fn is_calm(&self) -> bool {
         self.cuts.is_empty()
             && self.main_address_outages.is_empty()
             && self.unroutable.is_empty()
@@ -456,7 +456,7 @@ impl Links {
     }
 
     /// Returns true if no link is cut, and no packet is lost or damaged.
-    pub(crate) fn is_clean(&self) -> bool {
+    pub fn is_clean(&self) -> bool {
         self.cuts.is_empty()
             && self.main_address_outages.is_empty()
             && self.unroutable.is_empty()

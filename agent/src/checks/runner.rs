@@ -42,7 +42,6 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Publishes the host's failing checks in the cluster.
-#[expect(async_fn_in_trait, reason = "all is done on the agent's own thread")]
 pub trait Host: Clone + 'static {
     /// Sets the host's tag to the checks that fail at this moment. Returns false if it is too early, and the caller
     /// must try again.

@@ -20,15 +20,11 @@ mod unready_since;
 
 pub use auth::{Auth, is_local};
 pub use server::serve;
-pub use statistics::{MemberChanges, Statistics, Totals};
+pub use statistics::{Statistics, Totals};
 
 use crate::events::source::MemberSource;
 
 /// The functions of the agent that the server needs. `None` means that the agent is shutting down.
-#[expect(
-    async_fn_in_trait,
-    reason = "all clients are served on the agent's own thread"
-)]
 pub trait Backend: MemberSource {
     /// The statistics of the agent.
     async fn statistics(&self) -> Option<Statistics>;

@@ -10,7 +10,7 @@ mod safe_name;
 mod spec;
 mod view;
 
-pub use engine::{Rendered, check, render};
+pub use engine::{check, render};
 pub use runner::{Report, Templates};
 pub use spec::Spec;
 pub use view::{Entry, View};

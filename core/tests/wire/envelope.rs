@@ -83,7 +83,7 @@ fn check_stream(vector: &Vector) {
 
     let received = advance(is_request.then_some(label), &vector.bytes);
     let received = received.expect(name).expect("all of it");
-    let plain = match envelope.open_stream(from(), received).expect(name) {
+    let plain = match envelope.unseal_stream(from(), received).expect(name) {
         Opened::Sealed { block, plain, .. } => block[plain].to_vec(),
         Opened::Plain(mut decoder) => {
             decoder.message().expect(name);

@@ -47,7 +47,7 @@ impl World {
 
 impl Host {
     /// Returns true if the host takes part in the exchange of host keys.
-    pub(crate) fn has_host_key(&self) -> bool {
+    pub fn has_host_key(&self) -> bool {
         self.host_keys.is_some()
     }
 

@@ -227,7 +227,7 @@ impl Follower {
         let message = encoded(|out| query.encode(out));
         let plain = encoded(|out| Message::User(&message).encode(out));
         let mut envelope = Envelope::new(self.endpoint.keyring().cloned(), Vec::new(), false);
-        let datagram = envelope.close_datagram(&mut || Ok([0; 12]), &plain, false);
+        let datagram = envelope.close_datagram(|| Ok([0; 12]), &plain, false);
         let mut bytes = datagram.expect("there is a nonce").to_vec();
         let from = ([10, 0, 0, 2], 7946).into();
         self.endpoint

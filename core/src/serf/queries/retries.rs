@@ -78,7 +78,7 @@ struct AwaitedMember {
 enum LastResponse {
     #[default]
     Nothing,
-    /// An acknowledgement without a status, as from Serf and older releases.
+    /// An acknowledgement without a status, as from Serf.
     Ack,
     Running,
 }

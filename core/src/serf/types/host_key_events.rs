@@ -23,7 +23,7 @@ pub enum Event {
         key: HostId,
         /// The serial number of the last statement that the member has stored.
         delivered: u64,
-        /// False if the member runs an older version, to which no statements may be sent.
+        /// False if the member has not said that it takes statements, so that none may be sent to it.
         takes_statements: bool,
     },
     /// A message from another host's [`Input::Send`](crate::serf::host_keys::Input::Send). Any member can forge it.
