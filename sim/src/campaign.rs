@@ -4,7 +4,7 @@
 //! One seed is one world and one run of it ([`run`]). First the cluster forms. Then random faults and load are injected
 //! for a while. Then the faults end, and the cluster has time to heal. Finally, in a network that loses nothing, there
 //! is some more load, and the key rotation begins or continues. In some worlds, a host is then stolen. In the other
-//! encrypted ones, hosts reboot during a further rotation.
+//! encrypted ones, hosts reboot during a further rotation. Some plain worlds end with reinstalls and renames.
 
 mod encryption;
 mod events;
@@ -14,6 +14,7 @@ mod manual_joins;
 mod networks;
 mod plan;
 mod reboots;
+mod reinstalls;
 mod rotation;
 mod setup;
 mod theft;
@@ -167,6 +168,7 @@ impl Run {
         self.change_networks();
         self.steal_a_host();
         self.rotate_during_reboots();
+        self.return_after_reinstalls();
         self.outcome()
     }
 

@@ -139,6 +139,14 @@ impl Store {
         self.former_members = members;
     }
 
+    /// Removes the members and the record of a leave, as an agent does with a snapshot of another name.
+    pub fn forget_members(&mut self) {
+        for name in self.persisted_state().forget_members() {
+            self.contents.apply(Record::ForgetMember(name));
+        }
+        self.left = false;
+    }
+
     /// Takes the notifications that the node has not received yet.
     pub fn take_notifications(&mut self) -> VecDeque<StoreStatus> {
         std::mem::take(&mut self.notifications)

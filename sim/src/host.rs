@@ -3,6 +3,7 @@
 #[cfg(feature = "campaign")]
 pub mod fault;
 mod host_keys;
+pub(crate) mod install;
 mod io;
 pub mod keys;
 #[cfg(feature = "campaign")]
@@ -32,6 +33,7 @@ use fyrd_core::serf::{
     Answer, Command, Event, LastRun, MemberEventKind, MemberStatus, NoAnswer, QueryKey, QueryStatus,
     QueryUpdate, QueryUpdateKind, keyring,
 };
+use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
 
 /// A simulated machine. Tests can read its lists. They grow until the world ends, or until
@@ -84,6 +86,8 @@ pub struct Host {
     keyring_file: Option<Keyring>,
     /// The primary key when the node last stopped; `None` before that, or without encryption.
     last_primary: Option<Key>,
+    /// True from a rename until the next start, which finds a snapshot of another name.
+    is_renamed: bool,
     /// The stored host keys, if the host takes part in their exchange.
     host_keys: Option<fyrd_core::serf::host_keys::Directory>,
     label: Vec<u8>,
@@ -135,6 +139,7 @@ impl Host {
             endpoint: None,
             keyring_file: cluster.key.clone().map(Keyring::new),
             last_primary: None,
+            is_renamed: false,
             host_keys: None,
             label: cluster.label.clone(),
             replay_window: cluster.replay_window,
@@ -290,6 +295,7 @@ impl Host {
         self.config.left = self.store.take_leave();
         let mut config = self.config.clone();
         config.memory = self.store.persisted_state();
+        config.install_id = self.announced_install_id();
         change(&mut config);
 
         let parked = if self.config.left && !config.rejoin_after_leave {
@@ -297,10 +303,7 @@ impl Host {
         } else {
             Vec::new()
         };
-        let former = parked
-            .iter()
-            .map(|member| Arc::clone(&member.facts.name))
-            .collect();
+        let former = parked.iter().map(|member| Arc::clone(&member.facts)).collect();
         self.store.keep_former_members(parked);
         let members = config.memory.members.iter();
         let sought = members.filter(|member| member.status == MemberStatus::Alive);
@@ -337,7 +340,7 @@ impl Host {
         self.call(net, |endpoint, _| endpoint.queue_events_until_joined(has_seeds));
     }
 
-    fn create_endpoint(&mut self, net: &mut Net, mut node: NodeConfig, former: Vec<Arc<str>>) {
+    fn create_endpoint(&mut self, net: &mut Net, mut node: NodeConfig, former: Vec<Arc<Facts>>) {
         let nat_mode = match (self.gateway.clone(), self.via) {
             (Some(limits), _) => NatMode::Gateway(limits),
             (None, Some(gateway)) => NatMode::Guest(Some(gateway)),
@@ -353,6 +356,7 @@ impl Host {
             addresses = Addresses::Local(local);
         }
 
+        let is_renamed = std::mem::take(&mut self.is_renamed);
         let keys = self.keyring().zip(self.last_primary.as_ref());
         let mut config = Config::new(node)
             .with_addresses(addresses)
@@ -364,7 +368,7 @@ impl Host {
             .with_pool(net.pool.clone());
         config.encryption_step = self.step;
         config.last_run = LastRun {
-            has_other_key: keys.is_some_and(|(ring, last)| !ring.contains(last)),
+            has_other_key: is_renamed || keys.is_some_and(|(ring, last)| !ring.contains(last)),
             has_same_key: keys.is_some_and(|(ring, last)| ring.contains(last)),
             former_members: former,
         };

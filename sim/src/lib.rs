@@ -378,6 +378,7 @@ impl World {
         let ip = Ipv4Addr::from(0x0a00_0001 + id.0 as u32);
         let mut config = NodeConfig {
             compress: self.config.compress,
+            install_id: Some(host::install::first_install_id(id)),
             ..NodeConfig::new(name, (ip, PORT).into(), self.config.profile.clone(), 0)
         };
         if let Some(site) = &self.config.site {
@@ -557,6 +558,13 @@ impl World {
         if host.power == Power::Up {
             host.tick(&mut self.net);
         }
+    }
+
+    /// Undoes the jumps of the clock of a host that is down, as a boot without a real-time clock does.
+    pub fn reset_clock(&mut self, id: HostId) {
+        let host = &mut self.hosts[id.0];
+        assert_eq!(host.power, Power::Down, "a running node's clock never runs back");
+        host.clock_ahead = Duration::ZERO;
     }
 
     /// Stops a host's process. Its packets wait.

@@ -124,6 +124,10 @@ impl Net {
         });
     }
 
+    pub(super) fn rename(&mut self, id: HostId, name: &str) {
+        name.clone_into(&mut self.hosts[id.0].name);
+    }
+
     /// The time at which a timer with this deadline fires. A host asks again after each input, so the lag depends only
     /// on the deadline.
     pub(super) fn timer_expiry(&self, deadline: Time) -> Time {

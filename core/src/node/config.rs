@@ -251,7 +251,10 @@ fn validate_node(config: &NodeConfig, label_overhead: usize) -> Result<Facts, St
         }
     }
 
-    let meta = tags::write(&config.tags, config.protocol)?;
+    let mut meta = tags::write(&config.tags, config.protocol)?;
+    if let Some(id) = config.install_id {
+        id.append_to(&mut meta);
+    }
     let [pmin, pmax, pcur] = MEMBERLIST_PROTOCOL_VERSIONS;
     let (low, high) = limits::SERF_PROTOCOLS.into_inner();
     Ok(Facts {

@@ -9,9 +9,18 @@ use crate::serf::{Tags, tags};
 use crate::time::Time;
 
 impl Node {
+    /// Encodes this node's metadata: the user's tags, the internal ones, and the install ID if there is room left.
+    pub(super) fn encode_tags(&self, tags: &Tags) -> Result<Vec<u8>, String> {
+        let mut meta = self.encode_with_internal_tags(tags)?;
+        if let Some(id) = self.serf.config().install_id {
+            id.append_to(&mut meta);
+        }
+        Ok(meta)
+    }
+
     /// Encodes the user's tags together with the internal ones. The internal ones are omitted if they do not
     /// fit.
-    pub(super) fn encode_tags(&self, tags: &Tags) -> Result<Vec<u8>, String> {
+    fn encode_with_internal_tags(&self, tags: &Tags) -> Result<Vec<u8>, String> {
         let protocol = self.serf.config().protocol;
         let plain = tags::write(tags, protocol)?;
         if self.own_tags.is_empty() {

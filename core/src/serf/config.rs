@@ -6,6 +6,7 @@ use crate::addr::RawAddr;
 use crate::serf::memory::PersistedState;
 use crate::serf::{Tags, limits};
 use crate::swim::profile::Profile;
+use crate::wire::InstallId;
 
 /// The configuration of a node. [`NodeConfig::new`] has the defaults.
 #[derive(Clone, Debug)]
@@ -38,6 +39,9 @@ pub struct NodeConfig {
     pub disable_coordinates: bool,
     /// The state of this node at the end of its last run. A new node has the default.
     pub memory: PersistedState,
+    /// Identifies the store that has `memory`: a random number that is kept with it. Members use it to tell this node
+    /// from a reinstalled host with the same name. `None` for a node without a store.
+    pub install_id: Option<InstallId>,
     /// True if the last run ended with a graceful leave.
     pub left: bool,
     /// True if this node rejoins the members of its last run even after a graceful leave.
@@ -71,6 +75,7 @@ impl NodeConfig {
             resolve_name_conflicts: true,
             disable_coordinates: false,
             memory: PersistedState::default(),
+            install_id: None,
             left: false,
             rejoin_after_leave: false,
             replay: false,

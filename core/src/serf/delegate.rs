@@ -28,8 +28,8 @@ use crate::time::Time;
 use crate::wire::previous::Predecessors;
 use crate::wire::ranges::Ranges;
 use crate::wire::{
-    EventFlags, FLAG_ACK, PushPullState, SerfMessage, WireCoordinate, WireFailure, add_failures, failures_in,
-    non_utf8_event_ltime,
+    EventFlags, FLAG_ACK, PushNodeState, PushPullState, SerfMessage, WireCoordinate, WireFailure,
+    add_failures, failures_in, non_utf8_event_ltime,
 };
 
 impl Serf {
@@ -109,7 +109,7 @@ impl Delegate for Serf {
 
     fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_restarted: bool) -> bool {
         self.cx.now = now;
-        self.events.handle_member_joined();
+        self.events.handle_member_joined(facts);
         let must_answer = self.members.handle_joined(&mut self.cx, facts, is_restarted);
         if self.members.detect_healed_partition(&facts.name) {
             self.dialer.sync_after_partition(&mut self.cx, facts);
@@ -401,6 +401,10 @@ impl Delegate for Serf {
 
     fn unknown_suspect(&mut self, facts: Facts) {
         self.members.add_unknown_suspect(facts);
+    }
+
+    fn peer_listed(&mut self, nodes: &[PushNodeState<'_>]) {
+        self.events.compare_installs(nodes);
     }
 
     fn came_back(&mut self) {

@@ -14,6 +14,7 @@ use crate::swim::gossip::packet::PacketBuilder;
 use crate::swim::gossip::queue::MessageSelection;
 use crate::swim::members::{Facts, Record, State};
 use crate::time::Time;
+use crate::wire::PushNodeState;
 
 /// Identifies an exchange over a stream that this node has begun, until its result is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -201,6 +202,9 @@ pub trait Delegate {
     /// Called when a push/pull lists a suspect that this node does not know and will not add. The user state
     /// of that push/pull is merged next.
     fn unknown_suspect(&mut self, _facts: Facts) {}
+    /// Called with the member list of a push/pull, as the peer has sent it. The user state of that push/pull is merged
+    /// next.
+    fn peer_listed(&mut self, _nodes: &[PushNodeState<'_>]) {}
     /// Called when this node has joined a peer that listed it as dead or left, or did not know it.
     fn came_back(&mut self);
 }

@@ -13,6 +13,7 @@
 //! | `OlderEvents`, `EventsAge`, `Behind`, and the failed members | fields of Serf's state in a push/pull | the Serf layer |
 //! | `P`: the sender's previous event | field of a user event | the Serf layer |
 //! | `fyrd-gateway`, `fyrd-guest`, `fyrd-inside` | tags | the path layer |
+//! | [`InstallId`](super::InstallId) | bytes after the tags | the Serf layer |
 //! | `unready`, `drain` | tags | the runtime |
 //! | range digests | payload of a stream ping's ack, field of a push/pull | the failure detector |
 //! | answers over a stream | flag of a query | the Serf layer |

@@ -28,7 +28,7 @@ pub const TAGS_MAX: usize = 256;
 pub type WireTags<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
 /// The first byte of metadata that holds a map of tags.
-const TAGS: u8 = 0xff;
+pub(super) const TAGS: u8 = 0xff;
 
 /// Returns true if this metadata has the tag.
 pub fn has_tag(meta: &[u8], tag: &str) -> bool {
@@ -60,6 +60,13 @@ pub fn decode_tags(meta: &[u8]) -> WireTags<'_> {
         Some((&TAGS, body)) => decode_map(body).unwrap_or_default(),
         _ => vec![(Cow::Borrowed("role"), String::from_utf8_lossy(meta))],
     }
+}
+
+/// The bytes that follow the map of tags in this metadata. `None` if it has no valid map.
+pub(super) fn bytes_after_tags(meta: &[u8]) -> Option<&[u8]> {
+    let mut reader = Reader::new(meta.strip_prefix(&[TAGS])?);
+    reader.skip().ok()?;
+    Some(reader.rest())
 }
 
 fn decode_map(body: &[u8]) -> Result<WireTags<'_>, Fault> {

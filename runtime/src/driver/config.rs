@@ -9,7 +9,7 @@ use crate::address::local::Scope;
 use crate::clock;
 use crate::members::list_trust::PeerSearch;
 use crate::problem::Problem;
-use crate::snapshot::{Recorder, Restored};
+use crate::snapshot::Restored;
 use fyrd_core::endpoint::{Config, Endpoint};
 use fyrd_core::serf::LastRun;
 
@@ -91,6 +91,7 @@ impl DriverConfig {
         config.node.memory = std::mem::take(&mut self.restored.memory);
         config.node.left = self.restored.left;
         config.node.rejoin_after_leave = self.restored.rejoins;
+        config.node.install_id = self.restored.install_id;
         config.node.records = self.restored.recorder.is_some();
         Endpoint::new(config, clock::now()).map_err(|error| error.to_string().into())
     }
@@ -107,11 +108,7 @@ impl DriverConfig {
             // the snapshot as its own.
             has_other_key: (had_other_key && !was_plain) || restored.is_foreign,
             has_same_key: is_encrypted && restored.key.is_some() && !had_other_key,
-            former_members: restored
-                .recorder
-                .iter()
-                .flat_map(Recorder::former_members)
-                .collect(),
+            former_members: restored.former_members.clone(),
         }
     }
 }

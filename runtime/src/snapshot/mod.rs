@@ -46,10 +46,13 @@ mod worker;
 use std::fs::{self, File};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use fyrd_core::node::memory::PersistedState;
+use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
+use fyrd_core::wire::InstallId;
 
 use crate::panics::supervise_thread;
 use error::StorageError;
@@ -114,6 +117,10 @@ pub struct Loaded {
     pub former_names: Vec<String>,
     /// A tag derived from the primary key of the last run; `None` if an older version wrote the snapshot.
     pub key: Option<NonZeroU64>,
+    /// The part of the snapshot's identity that the node announces.
+    pub install_id: Option<InstallId>,
+    /// The stored members that are not in `memory`, because the node has left them and does not rejoin.
+    pub former_members: Vec<Arc<Facts>>,
     /// The number of stored members that the node does not rejoin, because it left gracefully.
     pub not_rejoined: usize,
     /// The path to which Serf's text snapshot was moved, if this start has imported one.

@@ -50,6 +50,7 @@ impl Run {
             Trouble::Restarts => self.restart_some_host(),
             Trouble::Blackouts if self.rng.random_range(0..4) > 0 => {}
             Trouble::Blackouts => self.restart_all_hosts(),
+            Trouble::Stops => self.stop_and_restart(),
             Trouble::ForceLeaves => self.force_leave(),
             Trouble::GatewayOutages => self.toggle_gateway(),
             Trouble::Roaming => self.move_some_guest(),
@@ -238,6 +239,33 @@ impl Run {
             self.start(host);
             self.run_random_time(1..3000);
         }
+    }
+
+    /// Stops a host as Ctrl-C does, or one time in eight all hosts in turn, and starts them again.
+    fn stop_and_restart(&mut self) {
+        let mut hosts = self.hosts_where(Run::is_active_member);
+        hosts.shuffle(&mut self.rng);
+        if !self.rng.random_ratio(1, 8) {
+            hosts.truncate(1);
+        }
+
+        for &host in &hosts {
+            self.leave_and_stop(host);
+        }
+        self.run_random_time(1..20_000);
+        hosts.shuffle(&mut self.rng);
+        for host in hosts {
+            self.world.host_mut(host).config.rejoin_after_leave = true;
+            self.start(host);
+            self.world.host_mut(host).config.rejoin_after_leave = false;
+            self.run_random_time(1..3000);
+        }
+    }
+
+    pub(super) fn leave_and_stop(&mut self, host: HostId) {
+        self.world.command(host, Command::Leave);
+        self.run_random_time(3000..7000);
+        self.world.stop(host);
     }
 
     /// Runs `force-leave`, one time in four for a live member, which must refute it. Does nothing during a key

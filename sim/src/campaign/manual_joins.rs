@@ -55,7 +55,7 @@ impl Run {
         }
     }
 
-    fn join_manually(&mut self, host: HostId, to: HostId) {
+    pub(super) fn join_manually(&mut self, host: HostId, to: HostId) {
         self.log(format!("{} joins {}", host.0, to.0));
         let name = None;
         let addr = self.world.host(to).addr();

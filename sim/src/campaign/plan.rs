@@ -69,6 +69,8 @@ const PLAIN_FEATURES: &[(f64, Feature)] = &[
         plan.draw_faults(rng, &[Trouble::Crashes, Trouble::Restarts])
     }),
     (0.6, draw_events),
+    (0.4, |plan, _| plan.troubles.push(Trouble::Stops)),
+    (0.7, |plan, _| plan.has_reinstalls = true),
 ];
 
 /// A kind of fault that is injected into a world.
@@ -127,6 +129,8 @@ pub enum Trouble {
     AddressOutages,
     /// Several hosts send events at the same time, some of them equal.
     EventBursts,
+    /// A signal stops one host, or all in turn. They leave, and rejoin at their next start.
+    Stops,
 }
 
 /// The faults that any world can draw, whatever its features.
@@ -262,6 +266,8 @@ pub struct Plan {
     pub has_boot_scripts: bool,
     /// True if the cluster has had more events before the faults than a push/pull carries.
     pub has_history: bool,
+    /// True if the world ends with hosts that get new disks or names while another is down.
+    pub has_reinstalls: bool,
     /// The duration of the faults.
     pub trouble_for: Duration,
 }
@@ -331,6 +337,7 @@ impl Plan {
             changes_networks: false,
             has_boot_scripts: false,
             has_history: false,
+            has_reinstalls: false,
             trouble_for: Duration::from_secs(rng.random_range(seconds)),
         };
 
@@ -371,6 +378,7 @@ impl std::fmt::Display for Plan {
             (self.has_host_keys, "host keys"),
             (self.has_boot_scripts, "boot scripts"),
             (self.has_history, "long history"),
+            (self.has_reinstalls, "reinstalls"),
             (self.compress, "compressed"),
             (self.labelled, "label"),
             (self.remembers, "snapshots"),

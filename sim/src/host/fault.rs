@@ -82,6 +82,8 @@ pub enum Fault {
     SendBeforeJoin(HostId),
     /// A rotation that the host leads does not wait for members that have just left.
     SkipRejoinWait(HostId),
+    /// From its next start on, the host announces no install ID.
+    HideInstallId(HostId),
 }
 
 impl Fault {
@@ -111,6 +113,7 @@ impl Fault {
             | Fault::ObeyLate(id)
             | Fault::SkipLock(id)
             | Fault::SkipRejoinWait(id)
+            | Fault::HideInstallId(id)
             | Fault::StopGossip(id) => id,
         }
     }

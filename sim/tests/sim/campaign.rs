@@ -37,6 +37,10 @@ const FEATURES: &[(&str, HasFeature)] = &[
     ("the plain set-up and a rotation on full disks", |plan| {
         plan.is_plain && plan.rotates_under_faults && plan.troubles.contains(&Trouble::FullDisks)
     }),
+    ("stops by a signal", |plan| {
+        plan.troubles.contains(&Trouble::Stops)
+    }),
+    ("reinstalls and renames", |plan| plan.has_reinstalls),
     ("force-leave", |plan| {
         plan.troubles.contains(&Trouble::ForceLeaves)
     }),
@@ -109,6 +113,8 @@ const MIN_CHECKED_CASES: &[(&str, u64)] = &[
     ("a living, connected node", 900_000),
     ("a member's broadcasts", 1500),
     ("a query", 10_000),
+    ("a rebuilt cluster", 300),
+    ("a returning host", 1200),
     ("a short reboot", 80),
     ("a thief", 200),
     ("all views agree", 900_000),

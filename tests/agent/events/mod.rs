@@ -4,3 +4,4 @@ mod accepted;
 mod mixed_cluster;
 mod queries;
 mod queries_with_loss;
+mod reinstalls;

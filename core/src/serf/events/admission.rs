@@ -99,8 +99,12 @@ impl Admission {
     /// Raises the next run's floor above the withheld events. That run would otherwise send them to the
     /// members of this run, which may be another cluster.
     pub fn hide_withheld_from_next_run(&mut self) {
-        let end = self.withheld_events.last().map_or(0, |(ltime, _)| ltime + 1);
-        self.next_run_floor = self.next_run_floor.max(end);
+        self.next_run_floor = self.next_run_floor.max(self.withheld_end());
+    }
+
+    /// The Lamport time after the last withheld event; 0 if there is none.
+    pub fn withheld_end(&self) -> u64 {
+        self.withheld_events.last().map_or(0, |(ltime, _)| ltime + 1)
     }
 
     pub fn check_invariants(&self) {

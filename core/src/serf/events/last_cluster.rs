@@ -3,7 +3,7 @@
 //!
 //! A restarted node has missed events in the cluster of its last run, and may have some that others have
 //! missed. With any other cluster, it exchanges no events from before its join. A cluster has no ID, so the
-//! node compares the encryption key, the member names and the event history.
+//! node compares the encryption key, the member names, their install IDs and the event history.
 //!
 //! Events restored from the snapshot are *withheld*, not sent to peers, until a peer proves to be in the cluster of the
 //! last run.
@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::admission::Admission;
+use super::installs::{FormerMembers, Installs};
 use super::order::EventOrder;
 use super::remembered::{EventCache, HistoryMatch};
 use crate::serf::NodeConfig;
@@ -22,17 +23,24 @@ use crate::serf::context::Context;
 use crate::serf::members::MemberList;
 use crate::serf::memory::PersistedState;
 use crate::serf::types::MemberStatus;
+use crate::swim::members::Facts;
 use crate::time::Time;
-use crate::wire::PushPullState;
 use crate::wire::previous::Predecessors;
+use crate::wire::{InstallId, PushNodeState, PushPullState};
 
 /// What this node knows about the cluster of its last run, and the progress of its first join in this run.
 #[derive(Debug)]
 pub(super) struct LastCluster {
     /// The members of the last run, until a peer has proved to be in that cluster. Empty if the node was in
     /// no cluster, or has started from another node's snapshot.
-    member_names: BTreeSet<Arc<str>>,
-    /// True if the node has left that cluster and does not rejoin it, so that it need not catch up there.
+    former_members: FormerMembers,
+    installs: Installs,
+    /// True after the first push/pull with another node. A later peer may know this node from this run alone.
+    has_met_peer: bool,
+    /// True if the first peer listed this node as failed. Its cluster then descends from that of the last run, even if
+    /// all its hosts have new disks.
+    was_listed_as_failed: bool,
+    /// True if the node has left that cluster and does not rejoin it by itself. It may be meant for another cluster now.
     has_left_permanently: bool,
     /// False if the keyring lacks the primary key of the last run.
     has_same_key: bool,
@@ -41,7 +49,7 @@ pub(super) struct LastCluster {
     /// host would.
     first_inbound_members: Option<BTreeSet<Arc<str>>>,
     /// Requests a second push/pull after the first inbound one, because a restarted peer sends its events
-    /// only then.
+    /// only then. Also requests one when a member of the last run returns, for the proof that it may bring.
     pub wants_push_pull: bool,
     /// The time at which the node first found the cluster of its last run again.
     rejoined_at: Option<Time>,
@@ -67,8 +75,8 @@ pub struct LastRun {
     /// does a member without restored peers forward its restored user events.
     pub has_same_key: bool,
     /// The members that were not restored, because the last run left their cluster gracefully. If the member joins
-    /// them again, it forwards the user events that they have missed.
-    pub former_members: Vec<Arc<str>>,
+    /// them again, it catches up, and forwards the user events that they have missed.
+    pub former_members: Vec<Arc<Facts>>,
 }
 
 /// Whether a node without a previous cluster still has to skip the events from before its join.
@@ -118,22 +126,23 @@ impl PeerState<'_> {
 }
 
 impl LastCluster {
-    /// Takes the member names and the event clock from the state of the last run.
+    /// Takes the members and the event clock from the state of the last run.
     pub fn new(persisted: &PersistedState, config: &NodeConfig, now: Time) -> LastCluster {
         let has_left_for_good = config.left && !config.rejoin_after_leave;
-        let names = persisted
-            .members
-            .iter()
-            .map(|member| Arc::clone(&member.facts.name));
-        let names: BTreeSet<_> = names.filter(|name| **name != *config.name).collect();
+        let members = persisted.members.iter().map(|member| &member.facts);
+        let others = members.filter(|facts| *facts.name != *config.name);
+        let former_members: FormerMembers = others.map(name_and_install_id).collect();
 
         LastCluster {
-            newcomer: if (has_left_for_good || names.is_empty()) && !config.replay {
+            newcomer: if (has_left_for_good || former_members.is_empty()) && !config.replay {
                 NewcomerState::Alone
             } else {
                 NewcomerState::NothingToSkip
             },
-            member_names: names,
+            former_members,
+            installs: Installs::default(),
+            has_met_peer: false,
+            was_listed_as_failed: false,
             has_left_permanently: has_left_for_good,
             has_same_key: true,
             first_inbound_members: None,
@@ -147,23 +156,24 @@ impl LastCluster {
     }
 
     pub fn set_last_run(&mut self, admission: &mut Admission, last_run: LastRun) {
-        self.member_names.extend(last_run.former_members);
+        self.former_members
+            .extend(last_run.former_members.iter().map(name_and_install_id));
         if last_run.has_other_key {
             self.has_same_key = false;
             admission.hide_withheld_from_next_run();
-        } else if last_run.has_same_key && self.member_names.is_empty() && self.had_events {
+        } else if last_run.has_same_key && self.former_members.is_empty() && self.had_events {
             self.first_inbound_members = Some(BTreeSet::new());
         }
     }
 
     /// Returns true if the last run had members, and its primary key is no longer in the keyring.
     pub fn has_primary_key_changed(&self) -> bool {
-        !self.has_same_key && !self.member_names.is_empty()
+        !self.has_same_key && !self.former_members.is_empty()
     }
 
     /// Returns true while this node looks for the members of its last run, and has not left them for good.
     pub fn expects_to_rejoin(&self) -> bool {
-        !self.member_names.is_empty() && !self.has_left_permanently
+        !self.former_members.is_empty() && !self.has_left_permanently
     }
 
     /// Records the time of the cluster's first event, once the event clock shows that there was one.
@@ -183,14 +193,31 @@ impl LastCluster {
         self.newcomer = NewcomerState::NothingToSkip;
     }
 
-    /// Returns true if this node has had no push/pull, and wants no events from before its join.
+    /// Returns true if this node has had no push/pull, and wants no events from before its join, whoever its peer is.
     pub fn is_new_and_alone(&self) -> bool {
-        self.newcomer == NewcomerState::Alone
+        self.newcomer == NewcomerState::Alone && self.former_members.is_empty()
     }
 
     /// Returns true if this node has not joined yet, and wants the events from before its join.
     pub fn awaits_replay(&self) -> bool {
         self.newcomer == NewcomerState::NothingToSkip && !self.has_joined
+    }
+
+    /// Requests a push/pull if a member of the last run has returned while events are withheld. Those are in no digest,
+    /// so they would otherwise wait for a regular push/pull.
+    pub fn handle_member_joined(&mut self, admission: &Admission, facts: &Facts) {
+        if let Some(Some(id)) = self.former_members.get(&facts.name)
+            && !admission.withheld_events.is_empty()
+        {
+            self.wants_push_pull |= InstallId::of(&facts.meta) == Some(*id);
+        }
+    }
+
+    /// Compares the install IDs in a peer's member list with those of the last run.
+    pub fn compare_installs(&mut self, nodes: &[PushNodeState<'_>]) {
+        if !self.former_members.is_empty() {
+            self.installs.compare(&self.former_members, nodes);
+        }
     }
 
     /// Adjusts the floors for a push/pull, according to whether its peer is in the cluster of the last run.
@@ -210,15 +237,18 @@ impl LastCluster {
         if peer.state.status_ltimes.iter().all(|(name, _)| cx.is_me(name)) {
             return;
         }
-        if self.detect_peer_in_last_cluster(cx, members, cache, admission, peer) && !self.has_left_permanently
-        {
+        if !self.has_met_peer {
+            self.was_listed_as_failed = peer.lists_me_as_failed;
+        }
+        if self.detect_peer_in_last_cluster(cx, members, cache, admission, peer) {
             self.rejoined_at.get_or_insert(cx.now);
+            self.newcomer = NewcomerState::NothingToSkip;
             admission.clear_tentative_floor();
         } else if peer.ignore_old && !self.was_already_member(cx, peer) {
             admission.raise_tentative_floor(peer.state.event_ltime);
             // Without a previous cluster to find, these events are certain to be skipped. So later events
             // need not wait for the end of the join.
-            if self.has_left_permanently || self.member_names.is_empty() {
+            if self.has_left_permanently || self.former_members.is_empty() {
                 order.skip_history(peer.state.event_ltime);
             }
         }
@@ -228,6 +258,7 @@ impl LastCluster {
         }
         self.skip_history_if_new_node(cx.now, cache, admission, peer);
         self.has_joined |= !peer.ignore_old;
+        self.has_met_peer = true;
     }
 
     /// Returns true if the peer is probably in the cluster of the last run. Also releases the withheld
@@ -245,27 +276,46 @@ impl LastCluster {
         let listed = listed.filter(|name| !cx.is_me(name));
         let known = listed
             .clone()
-            .filter(|name| self.member_names.contains(*name))
+            .filter(|name| self.former_members.contains_key(*name))
             .count();
 
         let mut is_last_cluster = false;
         let mut is_proved = false;
         if known > 0 {
             let live = listed.filter(|name| members.status_of(name) == Some(MemberStatus::Alive));
-            let (old, new): (Vec<_>, Vec<_>) = live.partition(|name| self.member_names.contains(*name));
+            let (old, new): (Vec<_>, Vec<_>) = live.partition(|name| self.former_members.contains_key(*name));
             // A peer that has yet to refute its own failure may list no live member at all.
             let knows_most = peer.is_full_state && (new.is_empty() || old.len() > new.len());
             let history = cache.compare_history(admission, &peer.state.events);
-            is_proved = self.has_same_key && (knows_most || history == HistoryMatch::Same);
+            let is_reassembled = history == HistoryMatch::Unknown && self.has_reassembled(admission, peer);
+            is_proved = self.has_same_key && (knows_most || history == HistoryMatch::Same || is_reassembled);
             is_last_cluster = match history {
                 HistoryMatch::Same => true,
                 HistoryMatch::Unknown => {
-                    self.has_same_key || (knows_most && 2 * known > self.member_names.len())
+                    self.has_same_key || (knows_most && 2 * known > self.former_members.len())
                 }
                 // Different events do not rule the cluster out: both sides of a partition reuse Lamport
-                // times.
-                HistoryMatch::Different => is_proved,
+                // times. A peer that has joined since then has only such events to compare.
+                HistoryMatch::Different => {
+                    let has_unchanged_member = self.has_same_key && self.installs.unchanged_count > 0;
+                    is_proved || (has_unchanged_member && lacks_oldest_withheld_ltime(admission, peer))
+                }
             };
+
+            // A host that has left may have been given to another cluster, so names alone are not enough.
+            if self.has_left_permanently {
+                let knew_me = peer.lists_me && !self.has_met_peer;
+                is_last_cluster &=
+                    knew_me || history == HistoryMatch::Same || self.installs.unchanged_count > 0;
+            }
+            if is_proved && self.must_withhold_from_reinstalled_hosts(admission) {
+                is_proved = false;
+                if peer.is_full_state {
+                    self.installs
+                        .warn_of_withheld_events(admission.withheld_events.len());
+                }
+            }
+            self.wants_push_pull &= !is_proved;
         } else if let Some(inbound_members) = &mut self.first_inbound_members {
             if peer.is_inbound && inbound_members.is_empty() {
                 inbound_members.extend(listed.clone().map(Arc::from));
@@ -280,12 +330,26 @@ impl LastCluster {
 
         if is_proved {
             self.first_inbound_members = None;
-            self.member_names.clear();
+            self.former_members.clear();
             admission.release_withheld();
         } else if peer.is_full_state {
             admission.hide_withheld_from_next_run();
         }
         is_last_cluster
+    }
+
+    /// Returns true if most members of the last run are back with their install IDs, among hosts that have had no later
+    /// event. New hosts may then outnumber them, and no history can match while all of them withhold their events.
+    fn has_reassembled(&self, admission: &Admission, peer: &PeerState<'_>) -> bool {
+        2 * self.installs.unchanged_count > self.former_members.len()
+            && peer.state.event_ltime <= admission.withheld_end()
+    }
+
+    /// Returns true if this node has withheld events, and the names that it shares with the peer belong to other hosts now.
+    fn must_withhold_from_reinstalled_hosts(&self, admission: &Admission) -> bool {
+        !admission.withheld_events.is_empty()
+            && self.installs.are_all_reinstalled()
+            && !self.was_listed_as_failed
     }
 
     /// Returns true if this node was in the peer's cluster before this join, so that the join must skip no
@@ -332,4 +396,14 @@ impl LastCluster {
             unchanged => unchanged,
         };
     }
+}
+
+/// Returns true if the peer's events begin after the oldest withheld one.
+fn lacks_oldest_withheld_ltime(admission: &Admission, peer: &PeerState<'_>) -> bool {
+    let oldest = admission.withheld_events.first().map_or(0, |(ltime, _)| *ltime);
+    peer.is_full_state && peer.state.events.iter().flatten().all(|slot| slot.ltime > oldest)
+}
+
+fn name_and_install_id(facts: &Arc<Facts>) -> (Arc<str>, Option<InstallId>) {
+    (Arc::clone(&facts.name), InstallId::of(&facts.meta))
 }

@@ -22,6 +22,7 @@
 mod absence;
 mod admission;
 mod early;
+mod installs;
 mod invariants;
 mod last_cluster;
 mod order;

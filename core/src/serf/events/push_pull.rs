@@ -10,7 +10,7 @@ use crate::serf::context::Context;
 use crate::serf::members::MemberList;
 use crate::time::Time;
 use crate::wire::previous::Predecessors;
-use crate::wire::{EventFlags, RingEvent, UserEvent, UserEvents as WireSlot};
+use crate::wire::{EventFlags, PushNodeState, RingEvent, UserEvent, UserEvents as WireSlot};
 
 impl UserEvents {
     pub fn write_digest(&self, out: &mut Vec<u8>) {
@@ -81,6 +81,12 @@ impl UserEvents {
             events_age: age.map_or(0, |age| age.as_millis().max(1) as u64),
             older_events: self.wants_older_events(),
         }
+    }
+
+    /// Compares the install IDs in a peer's member list with those of the last run. Call this before
+    /// [`UserEvents::merge`].
+    pub fn compare_installs(&mut self, nodes: &[PushNodeState<'_>]) {
+        self.last_cluster.compare_installs(nodes);
     }
 
     /// Merges the events of a push/pull. The caller has validated the peer's clock, and merged its members.

@@ -11,6 +11,7 @@ use super::order::deliver_event;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
 use crate::serf::limits::USER_EVENT_HARD_LIMIT;
+use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::previous::Previous;
 use crate::wire::{SerfMessage, UserEvent};
@@ -177,7 +178,8 @@ impl UserEvents {
 
     /// Makes the next event use a new Lamport time, because a member that has just joined skips those already
     /// in use. Also records the clock at that join for the catch-up.
-    pub fn handle_member_joined(&mut self) {
+    pub fn handle_member_joined(&mut self, facts: &Facts) {
+        self.last_cluster.handle_member_joined(&self.admission, facts);
         self.reusable_ltime = None;
         self.absence.handle_member_joined(self.cache.clock.time());
     }

@@ -103,7 +103,7 @@ impl InheritedFailures {
         }
 
         let facts = Facts {
-            meta: super::encode_meta(&own).unwrap_or_default(),
+            meta: super::encode_meta(&record.facts, &own).unwrap_or_default(),
             ..(*record.facts).clone()
         };
         let failure = FailureEntry {

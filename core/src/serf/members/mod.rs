@@ -43,8 +43,8 @@ use crate::serf::types::{Member, MemberStatus, Tags};
 use crate::serf::{limits, tags};
 use crate::swim::members::Facts;
 use crate::time::Time;
-use crate::wire::decode_tags;
 use crate::wire::near::{address_near, may_have_near_address};
+use crate::wire::{InstallId, decode_tags};
 use coordinate::Coordinates;
 use inherited::InheritedFailures;
 use lost::LostMembers;
@@ -113,11 +113,13 @@ fn to_secs(at: Time) -> u32 {
     u32::try_from(at.since(Time::ZERO).as_secs()).unwrap_or(u32::MAX)
 }
 
-/// Encodes tags for a snapshot record; `None` if they exceed the size limit.
-fn encode_meta(all: &Tags) -> Option<Box<[u8]>> {
-    tags::write(all, *limits::SERF_PROTOCOLS.end())
-        .ok()
-        .map(Vec::into)
+/// Encodes other tags for a member's snapshot record, with its install ID. `None` if they exceed the size limit.
+fn encode_meta(facts: &Facts, all: &Tags) -> Option<Box<[u8]>> {
+    let mut meta = tags::write(all, *limits::SERF_PROTOCOLS.end()).ok()?;
+    if let Some(id) = InstallId::of(&facts.meta) {
+        id.append_to(&mut meta);
+    }
+    Some(meta.into())
 }
 
 /// Adds a marker tag to a member's facts, for its snapshot record. The other tags are dropped if they do not
@@ -127,8 +129,8 @@ fn with_marker_tag(facts: &Facts, key: &str, value: String) -> Facts {
     let mut all = tags::read(&facts.meta);
     all.extend(mark.clone());
     Facts {
-        meta: encode_meta(&all)
-            .or_else(|| encode_meta(&mark))
+        meta: encode_meta(facts, &all)
+            .or_else(|| encode_meta(facts, &mark))
             .unwrap_or_default(),
         ..facts.clone()
     }

@@ -9,9 +9,11 @@ use tracing::{debug, info};
 
 use super::{MemberEntry, MemberList, to_secs};
 use crate::serf::context::Context;
+use crate::serf::tags;
 use crate::serf::types::{MemberEventKind, MemberStatus};
 use crate::swim::members::{Facts, State};
 use crate::time::Time;
+use crate::wire::InstallId;
 
 /// The state of a gone member before peers reported it as alive.
 #[derive(Debug)]
@@ -213,7 +215,12 @@ impl MemberList {
         let is_alone = self.live_count() <= 1;
         let mut needs_event = true;
         if let Some(entry) = self.table.get_mut(id) {
-            needs_event = !is_alone || entry.facts.socket() == facts.socket();
+            needs_event = if entry.facts.socket() == facts.socket() {
+                !differs_only_in_install_id(&entry.facts.meta, &facts.meta)
+            } else {
+                // If this node is alone, a relay has assigned it its address before any member knew the old one.
+                !is_alone
+            };
             entry.facts = Arc::clone(facts);
         }
         if cx.is_me(&facts.name) {
@@ -222,8 +229,6 @@ impl MemberList {
 
         self.request_snapshot_record(cx, id);
         if !needs_event {
-            // A relay has assigned this node its address before any member knew the old one, so there is no
-            // event.
             self.changes_without_event += 1;
             return;
         }
@@ -233,4 +238,10 @@ impl MemberList {
             self.emit_event(cx, MemberEventKind::Update, id);
         }
     }
+}
+
+/// Returns true if two versions of a member's metadata have the same tags, but not the same install ID. Users do not see
+/// the ID, so that is no update.
+fn differs_only_in_install_id(old: &[u8], new: &[u8]) -> bool {
+    InstallId::of(old) != InstallId::of(new) && tags::read(old) == tags::read(new)
 }

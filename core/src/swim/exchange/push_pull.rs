@@ -195,6 +195,7 @@ fn merge(
         cx.timers.set(at, Timer::AfterJoin);
     }
     liveness.merge_list(cx, &remote.nodes, is_catching_up);
+    cx.delegate.peer_listed(&remote.nodes);
 
     match side {
         _ if remote.user_state.is_empty() => {}

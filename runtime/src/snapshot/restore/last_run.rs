@@ -2,9 +2,12 @@
 
 use std::fs::File;
 use std::num::NonZeroU64;
+use std::sync::Arc;
 
 use fyrd_core::node::memory::PersistedState;
 use fyrd_core::serf::MemberStatus;
+use fyrd_core::swim::members::Facts;
+use fyrd_core::wire::InstallId;
 use fyrd_keys::Keyring;
 use tracing::{info, warn};
 
@@ -33,6 +36,10 @@ pub struct Restored {
     pub former_names: Vec<String>,
     /// The `key_tag` of the last run's primary key, if the snapshot has it.
     pub key: Option<NonZeroU64>,
+    /// Identifies the snapshot to other members.
+    pub install_id: Option<InstallId>,
+    /// The members that the node has left, and does not rejoin.
+    pub former_members: Vec<Arc<Facts>>,
     /// Records the state of this run.
     pub recorder: Option<Recorder>,
     /// Reports the state of the snapshot.
@@ -89,6 +96,8 @@ impl Restored {
             skips_rejoin_after_leave: loaded.not_rejoined > 0,
             is_foreign: loaded.is_foreign,
             key: loaded.key,
+            install_id: loaded.install_id,
+            former_members: loaded.former_members,
             watch: Some(recorder.watch()),
             recorder: Some(recorder),
         })

@@ -28,6 +28,7 @@ use crate::snapshot::{Loaded, SnapshotConfig, import};
 use fyrd_core::node::memory::Record;
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::time::Time;
+use fyrd_core::wire::InstallId;
 
 /// See [`crate::snapshot::open`].
 pub fn open(config: SnapshotConfig, lock: Option<File>, now: Time) -> Result<(Loaded, Recorder), OpenError> {
@@ -55,7 +56,7 @@ pub fn open(config: SnapshotConfig, lock: Option<File>, now: Time) -> Result<(Lo
                 node: config.node.clone(),
                 identity: new_identity()?,
             };
-            spawn_worker(config, &loaded, None, owner, Err(error), Runs::default())?
+            spawn_worker(config, &mut loaded, None, owner, Err(error), Runs::default())?
         }
     };
     Ok((loaded, recorder))
@@ -137,6 +138,10 @@ fn open_directory(
         .iter()
         .filter(|member| member.status != MemberStatus::Left)
         .count();
+    loaded.former_members = former_members
+        .iter()
+        .map(|member| Arc::clone(&member.facts))
+        .collect();
     let mut recorder = spawn_worker(config, loaded, Some(directory), owner, disk, runs)?;
     recorder.keep_former_members(former_members, loaded.stop);
     Ok(recorder)
@@ -255,15 +260,16 @@ fn resumable_runs(
     Runs::new(own)
 }
 
-/// Starts the thread that writes the snapshot.
+/// Starts the thread that writes the snapshot as `owner`, and notes that owner's install ID in `loaded`.
 fn spawn_worker(
     config: SnapshotConfig,
-    loaded: &Loaded,
+    loaded: &mut Loaded,
     directory: Option<SnapshotDirectory>,
     owner: Owner,
     disk: Result<Disk, StorageError>,
     runs: Runs,
 ) -> Result<Recorder, OpenError> {
+    loaded.install_id = Some(InstallId(owner.identity as u64));
     let mut progress = Progress::new(loaded.memory.marks);
     if let Err(error) = &disk {
         progress.fail(error.to_string());

@@ -13,4 +13,5 @@ mod order_after_restart;
 mod queries;
 mod query_responses;
 mod quiet_outages;
+mod reinstalls;
 mod wan_outages;

@@ -544,17 +544,18 @@ fn peers_with_different_events(world: &mut World, stop: fn(&mut World, HostId)) 
 }
 
 #[test]
-fn a_host_that_joins_again_after_a_leave_skips_the_old_events_of_every_seed() {
-    for seed in SEEDS {
+fn a_host_that_joins_after_a_leave_takes_the_events_of_every_seed_or_of_none() {
+    for (seed, remembers_members) in SEEDS.into_iter().flat_map(|seed| [(seed, true), (seed, false)]) {
         let mut world = encrypted_world(seed);
         let [behind, ahead, away] = peers_with_different_events(&mut world, leave);
 
-        world.start(away);
+        world.start_with(away, |config| config.memory.members.retain(|_| remembers_members));
         join(&mut world, away, &[behind, ahead]);
         send_all(&mut world, ahead, &["v3"]);
         world.run_for(secs(60));
 
-        assert_delivered(&world, &[away], &["v3"], &format!("seed {seed}"));
+        let expected = &["v1", "v2", "v3"][if remembers_members { 0 } else { 2 }..];
+        assert_delivered(&world, &[away], expected, &format!("seed {seed}"));
     }
 }
 

@@ -93,7 +93,7 @@ fn events_from_an_outage_precede_the_event_at_the_next_boot() {
     }
 }
 
-/// A join after a leave skips the old events, including those that the host has handled.
+/// A host that has forgotten its members skips the old events at its join, including those that it has handled.
 #[test]
 fn a_rejoined_relay_breaks_the_order_only_if_it_restores_the_later_event() {
     let excuse = "late: a successor was restored without its predecessor";
@@ -111,7 +111,7 @@ fn a_rejoined_relay_breaks_the_order_only_if_it_restores_the_later_event() {
 
         world.ask(relay, Command::Leave);
         world.stop(relay);
-        world.start(relay);
+        world.start_with(relay, |config| config.memory.members.clear());
         join_without_replay(&mut world, relay, sender);
         watch.run_for(&mut world, secs(10));
         send(&mut world, sender, &["v2"]);

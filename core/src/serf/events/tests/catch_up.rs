@@ -321,7 +321,7 @@ fn after_a_key_change_missed_events_are_accepted_only_if_most_members_match() {
 #[test]
 fn a_node_that_has_left_shares_its_events_when_it_joins_its_former_members() {
     let mut persisted = last_run();
-    let former_members = persisted.forget_members();
+    let former_members = persisted.members.drain(..).map(|member| member.facts).collect();
     let mut node = start(&persisted, |config| config.replay = true);
     node.serf.set_last_run(LastRun {
         former_members,

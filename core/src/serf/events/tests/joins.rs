@@ -345,6 +345,28 @@ fn a_new_or_permanently_left_node_skips_earlier_events_unless_it_replays() {
     }
 }
 
+/// A later peer may have heard of the node from the first one.
+#[test]
+fn a_node_that_has_left_catches_up_if_its_first_peer_lists_it() {
+    let lists_me = PushPull {
+        not_live: &["me"],
+        ..OLD_CLUSTER
+    };
+    let replaying = PreviousRun {
+        replays: true,
+        ..HAD_LEFT
+    };
+    assert!(lists_me.deliver_to(&mut HAD_LEFT.restart()));
+
+    let mut serf = replaying.restart();
+    let mostly_new = PushPull {
+        live: &["b", "x", "y"],
+        ..OLD_CLUSTER
+    };
+    mostly_new.deliver_to(&mut serf);
+    assert!(!lists_me.deliver_to(&mut serf));
+}
+
 #[test]
 fn only_a_node_with_a_former_cluster_buffers_events_during_a_join() {
     for (before, delivered) in [(WAS_MEMBER, &[][..]), (HAD_LEFT, &[5]), (HAD_NO_PEERS, &[5])] {
