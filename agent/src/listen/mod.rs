@@ -11,7 +11,7 @@ mod unix;
 mod user;
 
 pub(crate) use clients::serve;
-pub use connection::{ClientReader, Connection, Origin, Reader, Writer};
+pub use connection::{Connection, Origin, Reader, Writer};
 pub use error::ListenError;
 pub use listener::Listener;
 pub(crate) use listener::{bind, is_port_in_use, is_socket_in_use, socket};

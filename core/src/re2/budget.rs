@@ -68,7 +68,12 @@ impl Budget {
         let steps = steps::estimate(&rewritten);
         loop {
             spend(&mut self.steps, steps)?;
-            limit = limit.min(available);
+            let is_last_attempt = self.steps < steps;
+            limit = if is_last_attempt {
+                available
+            } else {
+                limit.min(available)
+            };
             match build(&rewritten, limit) {
                 Ok(regex) => return spend(&mut self.size, limit).map(|()| regex),
                 Err(regex::Error::CompiledTooBig(_)) if limit == available => return Err(Refusal::TooMuch),
@@ -254,6 +259,8 @@ mod tests {
         for cheap in [
             WIDE_CLASS.repeat(20),
             format!("(?i){}", r"[a-z]\w[^-]".repeat(20)),
+            r"(?i)[\s\S]*w[\s\S]*e[\s\S]*b[\s\S]*".to_owned(),
+            r"(?i)[^\W_]{1,63}-[^\W_]{1,63}".to_owned(),
             r"(?i)^\pL+-\p{Greek}+-\pN+$".to_owned(),
         ] {
             assert!(Budget::for_query().compile(&cheap).is_ok(), "{cheap}");

@@ -95,6 +95,30 @@ fn each_member_filter_is_answered_or_refused_within_the_limits() {
 }
 
 #[test]
+fn a_stream_of_expensive_filters_leaves_time_for_other_work() {
+    const FILTERS: u8 = 60;
+    let agent = start_agent();
+    let mut reader = RawClient::connect(&agent);
+    let filter = json!({ "Name": format!("(?i){}", WIDE_CLASS.repeat(2)) });
+    let filter = rmp_serde::to_vec(&filter).expect("MessagePack");
+    let requests = (0..FILTERS).flat_map(|n| [request("members-filtered", 2 + n), filter.clone()]);
+    let before = cpu_time(&agent);
+
+    reader.send(&requests.collect::<Vec<_>>().concat());
+    RawClient::connect(&agent);
+    let until_handshake = cpu_time(&agent) - before;
+
+    for _ in 0..2 * FILTERS {
+        reader.read_object();
+    }
+    let total = cpu_time(&agent) - before;
+    assert!(
+        until_handshake < total * 3 / 4,
+        "{until_handshake:?} of {total:?}"
+    );
+}
+
+#[test]
 fn unfinished_requests_and_long_stream_filters_take_little_memory() {
     let agent = start_agent();
     let before = memory(agent.pid());

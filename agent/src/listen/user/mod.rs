@@ -1,7 +1,7 @@
 //! Asks the kernel which user owns the client's end of a TCP connection.
 //!
 //! Root and the agent's own user are *trusted*, because they can read the agent's files and memory anyway. On Windows,
-//! an elevated process takes the place of root.
+//! an administrator's elevated process takes the place of root.
 
 #[cfg(target_os = "linux")]
 mod linux;

@@ -50,7 +50,7 @@ pub(super) fn find_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<O
 fn owner(process_id: u32) -> SysResult<User> {
     let process = HPROCESS::OpenProcess(co::PROCESS::QUERY_LIMITED_INFORMATION, false, process_id)?;
     let client = account(&process)?;
-    if client == account(&HPROCESS::GetCurrentProcess())? || is_elevated(&process)? {
+    if client == account(&HPROCESS::GetCurrentProcess())? || is_elevated_administrator(&process)? {
         Ok(User::Trusted)
     } else {
         Ok(User::Other(client))
@@ -66,8 +66,34 @@ fn account(process: &HPROCESS) -> SysResult<String> {
     winsafe::ConvertSidToStringSid(user.User.Sid().ok_or(co::ERROR::INVALID_SID)?)
 }
 
-fn is_elevated(process: &HPROCESS) -> SysResult<bool> {
+/// Windows also calls the processes of some service accounts elevated, so the group decides.
+fn is_elevated_administrator(process: &HPROCESS) -> SysResult<bool> {
     let token = process.OpenProcessToken(co::TOKEN::QUERY)?;
-    let elevation = token.GetTokenInformation(co::TOKEN_INFORMATION_CLASS::Elevation)?;
-    Ok(matches!(elevation, TokenInfo::Elevation(elevation) if elevation.TokenIsElevated()))
+    let TokenInfo::Groups(groups) = token.GetTokenInformation(co::TOKEN_INFORMATION_CLASS::Groups)? else {
+        return Err(co::ERROR::INVALID_DATA);
+    };
+    for group in groups.Groups() {
+        let sid = winsafe::ConvertSidToStringSid(group.Sid().ok_or(co::ERROR::INVALID_SID)?)?;
+        if sid == ADMINISTRATORS_SID {
+            return Ok(group.Attributes & SE_GROUP_ENABLED != 0);
+        }
+    }
+    Ok(false)
+}
+
+const ADMINISTRATORS_SID: &str = "S-1-5-32-544";
+
+/// An administrator's process that is not elevated has the group without this attribute.
+const SE_GROUP_ENABLED: u32 = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Wine runs every program as an administrator.
+    #[test]
+    #[ignore = "wine"]
+    fn an_administrators_process_is_recognised_by_its_group() {
+        assert!(is_elevated_administrator(&HPROCESS::GetCurrentProcess()).unwrap());
+    }
 }

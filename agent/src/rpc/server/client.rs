@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 
 use super::Backend;
 use super::auth_throttle::AuthThrottle;
+use super::filter_throttle::FilterThrottle;
 use super::members::MemberListCache;
 use super::outbox::{Outbox, Reply};
 use super::permissions::{Permissions, denial, is_read_only};
@@ -79,6 +80,7 @@ impl<B: Backend> Client<B> {
         backend: B,
         slot: Slot,
         auth_throttle: AuthThrottle,
+        filter_throttle: FilterThrottle,
         member_cache: Rc<MemberListCache>,
     ) -> Client<B> {
         let Connection {
@@ -97,6 +99,7 @@ impl<B: Backend> Client<B> {
                 Subscriptions::new(&peer),
                 (source, origin),
                 auth_throttle,
+                filter_throttle,
                 member_cache,
             ),
             admit_by: Instant::now() + RPC_ADMISSION_TIMEOUT,

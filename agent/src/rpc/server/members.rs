@@ -18,7 +18,8 @@ use fyrd_runtime::problem::Problem;
 /// grows with the cluster.
 const FILTER_MATCH_TIME_MAX: Duration = Duration::from_millis(100);
 
-const FILTER_TOO_EXPENSIVE: &str = "The member filter is too expensive: use fewer or shorter patterns, smaller repetition counts, or no (?i)";
+const FILTER_TOO_EXPENSIVE: &str = "The member filter is too expensive: use fewer or shorter patterns, \
+    escaped dots, smaller repetition counts, or no (?i)";
 
 /// The encoded list of all members, which all clients share.
 #[derive(Default)]

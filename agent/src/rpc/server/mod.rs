@@ -10,6 +10,7 @@
 
 mod auth_throttle;
 mod client;
+mod filter_throttle;
 mod keys;
 mod members;
 mod monitor;
@@ -55,6 +56,7 @@ pub use pairs::{Group, Pairs, Text};
 
 use auth_throttle::AuthThrottle;
 use client::Client;
+use filter_throttle::FilterThrottle;
 use members::MemberListCache;
 
 /// The default for the maximum number of RPC clients (`rpc_max_clients`). Serf has no limit. A request has at most one
@@ -196,6 +198,7 @@ pub async fn serve<B: Backend>(listener: impl Into<Listener>, backend: B) {
 
 async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
     let auth_throttle = AuthThrottle::default();
+    let filter_throttle = FilterThrottle::default();
     let member_cache = Rc::new(MemberListCache::default());
     let max = backend.limits().clients;
     let slots = Slots::new(
@@ -210,8 +213,17 @@ async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
         backend.count_client();
         let backend = backend.clone();
         let auth_throttle = auth_throttle.clone();
+        let filter_throttle = filter_throttle.clone();
         let member_cache = Rc::clone(&member_cache);
-        Client::new(connection, backend, slot, auth_throttle, member_cache).run(left.clone())
+        Client::new(
+            connection,
+            backend,
+            slot,
+            auth_throttle,
+            filter_throttle,
+            member_cache,
+        )
+        .run(left.clone())
     };
 
     let log = |error| error!(target: "agent.ipc", "Failed to accept client: {error}");

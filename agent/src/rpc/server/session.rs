@@ -9,6 +9,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::auth_throttle::AuthThrottle;
+use super::filter_throttle::FilterThrottle;
 use super::members::{MemberFilter, MemberListCache, coordinate_response, members_response};
 use super::outbox::{RPC_WRITE_TIMEOUT, Reply, encode_body};
 use super::permissions::Permissions;
@@ -49,6 +50,7 @@ pub(super) struct Session<B> {
     /// The client's user, from the handshake on.
     pub user: User,
     auth_throttle: AuthThrottle,
+    filter_throttle: FilterThrottle,
     member_cache: Rc<MemberListCache>,
 }
 
@@ -102,6 +104,7 @@ impl<B: Backend> Session<B> {
         subscriptions: Subscriptions,
         (source, origin): (String, Origin),
         auth_throttle: AuthThrottle,
+        filter_throttle: FilterThrottle,
         member_cache: Rc<MemberListCache>,
     ) -> Session<B> {
         Session {
@@ -114,6 +117,7 @@ impl<B: Backend> Session<B> {
             origin,
             user: User::Unknown,
             auth_throttle,
+            filter_throttle,
             member_cache,
         }
     }
@@ -293,11 +297,11 @@ impl<B: Backend> Session<B> {
             (self.backend.members().await, Vec::new())
         };
 
-        let selected = MemberFilter::new(filter).and_then(|mut filter| {
+        let selected = self.run_filter(filter, |filter| {
             let mut select = |members| filter.select(members).map(|found| members_response(found.iter()));
             Ok((select(members)?, select(inherited)?))
         });
-        match selected {
+        match selected.await {
             Ok((members, _)) if !wants_inherited => reply.answer(&members).await,
             Ok((MembersResponse { members }, MembersResponse { members: inherited })) => {
                 reply.answer(&CountedMembers { inherited, members }).await
@@ -312,8 +316,8 @@ impl<B: Backend> Session<B> {
     async fn members_long(&self, reply: &Reply, filter: &MembersFilteredRequest) -> Result<(), Problem> {
         let members = self.backend.members().await;
         let known = members.len();
-        let selected = MemberFilter::new(filter).and_then(|mut filter| filter.select(members));
-        let members = match selected {
+        let selected = self.run_filter(filter, |filter| filter.select(members));
+        let members = match selected.await {
             Ok(members) => members,
             Err(problem) => {
                 let none = MembersLongResponse::default();
@@ -336,6 +340,20 @@ impl<B: Backend> Session<B> {
             sites,
         };
         reply.answer(&answer).await
+    }
+
+    /// Compiles a member filter, and passes it to `select`. A read-only client waits for its turn.
+    async fn run_filter<T>(
+        &self,
+        request: &MembersFilteredRequest,
+        select: impl FnOnce(&mut MemberFilter) -> Result<T, Problem>,
+    ) -> Result<T, Problem> {
+        let run = || select(&mut MemberFilter::new(request)?);
+        if self.permissions() == Permissions::All {
+            run()
+        } else {
+            self.filter_throttle.run(run).await
+        }
     }
 
     /// Joins a cluster. The answer has a body even with an error, because clients read it.
