@@ -20,3 +20,4 @@ pub mod problem;
 pub mod queue;
 pub mod seeds;
 pub mod snapshot;
+pub mod survey;

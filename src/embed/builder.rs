@@ -123,6 +123,6 @@ impl Builder {
     /// rejects the agent, because its name is taken ([`Error::NameTaken`]) or its keys differ
     /// ([`Error::Encryption`]).
     pub async fn start(self) -> Result<Agent, Error> {
-        thread::start(self.0).await
+        thread::start(self.0.with_absolute_paths()?).await
     }
 }

@@ -56,6 +56,9 @@ pub enum Error {
         /// The errors of the members that refused, by member name. The other unconfirmed members did not answer.
         reasons: BTreeMap<String, String>,
     },
+    /// A key change was not made, because it could lock these members out. Each name has the reason, such as `failed`.
+    #[error("the key change could lock out members{}", format_reasons(.0))]
+    WouldLockOut(BTreeMap<String, String>),
     /// This host seems to be isolated from most members. It may still reach a few of them.
     #[error("this host appears to be isolated from the cluster")]
     CutOff,

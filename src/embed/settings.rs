@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use fyrd_core::serf::Tags;
 use fyrd_keys::Key;
 
+use super::Error;
+
 /// The settings. Each field has the name of the method of [`Builder`](super::Builder) that sets it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
@@ -20,4 +22,22 @@ pub(super) struct Settings {
     pub join: Vec<String>,
     pub snapshot: Option<PathBuf>,
     pub follow_network: bool,
+}
+
+impl Settings {
+    /// Resolves the paths that the agent writes to later, because the program may change its working directory.
+    pub fn with_absolute_paths(mut self) -> Result<Settings, Error> {
+        for (setting, path) in [
+            ("keyring_file", &mut self.keyring_file),
+            ("snapshot", &mut self.snapshot),
+        ] {
+            if let Some(path) = path {
+                *path = std::path::absolute(&*path).map_err(|error| Error::Setting {
+                    setting,
+                    reason: error.to_string(),
+                })?;
+            }
+        }
+        Ok(self)
+    }
 }

@@ -37,6 +37,7 @@ const ORDER: &[&str] = &[
     "fyrd_sim",
     "fyrd_runtime::instance",
     "fyrd_runtime::key_recovery",
+    "fyrd_runtime::survey",
     "fyrd_runtime::seeds",
     "fyrd_runtime::host_keys",
     "fyrd_runtime::driver",

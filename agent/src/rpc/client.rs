@@ -20,12 +20,10 @@ use crate::go;
 use crate::rpc::stats::Stats;
 use fyrd_runtime::members::ready::DRAIN;
 use fyrd_runtime::problem::{Advice, KEY_FORMAT_ADVICE};
+use fyrd_runtime::survey::SURVEY_TIME_MAX;
 
 /// The timeout for connecting, and for sending a request.
 pub const DIAL_AND_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The maximum time that an agent waits for the reports of members.
-pub const SURVEY_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The maximum number of records that the client keeps while it waits for an answer. An agent buffers at most 512
 /// records for a slow subscriber, so more than this means a misbehaving agent.

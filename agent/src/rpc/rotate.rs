@@ -32,6 +32,8 @@ pub struct RotateRequest {
     pub rejoin_wait: u64,
     /// For `exclude`: the day of the theft. Only hosts that were known before it get the key.
     pub since: String,
+    /// For `start`: true to go on without the members that have left and stay off, which locks them out.
+    pub skip_left: bool,
     /// For the actions that start a rotation: how long each stage waits for missing members, in nanoseconds.
     pub timeout: u64,
     /// For `exclude`: the stolen hosts.
@@ -90,6 +92,9 @@ pub struct RotateResponse {
     pub holders: u64,
     /// With `done`: the new key.
     pub key: Zeroizing<String>,
+    /// After `inspect`: the left members that a new primary key would lock out. With `stopped`: the same, if they are
+    /// the cause.
+    pub left: BTreeSet<String>,
     /// With `done` and `stopped`: the number of live members in the rotation.
     pub members: u64,
     /// After `inspect`: the fingerprints of the keys that members with several keys have installed last.
@@ -111,6 +116,8 @@ pub struct RotateResponse {
     pub superseded: bool,
     /// With `surveyed`: the keys of all members.
     pub survey: KeyResponse,
+    /// After `inspect`: the members that have failed to store their last key change.
+    pub unsaved: BTreeSet<String>,
 }
 
 impl fmt::Debug for RotateResponse {

@@ -49,6 +49,7 @@ pub const UID: Stat = stat(FYRD, "uid");
 
 /// The group about keys.
 pub const ENCRYPTION: &str = "encryption";
+pub const PRIMARY_KEY: Stat = stat(ENCRYPTION, "primary_key");
 pub const HELD_BACK: Stat = stat(ENCRYPTION, "held_back");
 pub const HOST_KEY: Stat = stat(ENCRYPTION, "host_key");
 pub const KEY_WARNING: Stat = stat(ENCRYPTION, "key_warning");

@@ -298,6 +298,7 @@ impl Endpoint {
         self.now = now;
         self.envelope.set_step(step);
         self.change_keyring(|_| ());
+        self.node.request_commit(now);
     }
 
     /// Changes the keyring, as an [`Effect::Keyring`](crate::node::Effect::Keyring) asks. The next packet uses the changed keys.

@@ -289,6 +289,12 @@ impl OutputHold {
         self.broadcast_clocks_commit = self.next_commit();
     }
 
+    /// Commits at once, even if no record or clock has changed.
+    pub fn request_commit(&mut self, now: Time) {
+        self.has_uncommitted_records = true;
+        self.deferred.commit_now(now);
+    }
+
     /// Records that the node is leaving gracefully. From then on, changes to other members are not stored,
     /// because a rejoin after a restart needs the members from before the leave.
     pub fn begin_leave(&mut self) {

@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fyrd_keys::Fingerprint;
+
 use super::{KeyringId, Node};
 use crate::serf::Packet;
 use crate::serf::keyring::{KeyRestriction, KeyringResult, MissedPrimaryKeyChange};
@@ -81,6 +83,12 @@ impl Node {
         self.output_hold.hold_datagrams_until_stored();
     }
 
+    /// Emits a commit, with which the store records a new step of encryption.
+    pub(crate) fn request_commit(&mut self, now: Time) {
+        self.output_hold.request_commit(now);
+        self.finish_input(now);
+    }
+
     /// The members that have left within the default rejoin wait, and so may be rebooting.
     #[doc(hidden)]
     pub fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
@@ -90,6 +98,18 @@ impl Node {
     /// Like [`Node::recently_left`], for reboots that take up to `window`.
     pub(crate) fn left_within(&self, now: Time, window: Duration) -> impl Iterator<Item = &Arc<str>> {
         self.serf.left_within(now, window)
+    }
+
+    /// The left members that a change of the primary key would lock out, and that no operator has written off.
+    #[doc(hidden)]
+    pub fn left_without_exemption(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.serf.left_without_exemption()
+    }
+
+    /// Records that the members that have left have missed this change of the primary key.
+    pub(crate) fn handle_primary_key_change(&mut self, now: Time, old: Fingerprint, new: Fingerprint) {
+        self.serf.handle_primary_key_change(old, new);
+        self.finish_input(now);
     }
 
     /// Evidence that this node or another member has missed a change of the primary key, if there is any.
@@ -141,6 +161,12 @@ impl Node {
 
     pub(crate) fn end_query(&mut self, query: QueryKey) {
         self.serf.end_query(query);
+    }
+
+    /// Makes the node obey gossiped key changes without a push/pull.
+    #[cfg(test)]
+    pub(crate) fn assume_joined(&mut self) {
+        self.serf.assume_joined();
     }
 
     /// A member's incarnation, which grows when it restarts or refutes a suspicion.

@@ -140,6 +140,13 @@ impl<R> ChangeQueue<R> {
                 .set_key_restriction(cx.now, KeyRestriction::for_keyring(Some(&ring)));
         }
 
+        if let Some(old) = cx.ring.as_ref().map(Keyring::primary)
+            && old != ring.primary()
+        {
+            cx.node
+                .handle_primary_key_change(cx.now, old.fingerprint(), ring.primary().fingerprint());
+        }
+
         *cx.ring = Some(ring);
         self.results.push_back((receipt, Ok(())));
 

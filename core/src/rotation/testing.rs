@@ -337,11 +337,12 @@ impl Cluster {
     }
 }
 
-/// The plan for an ordinary rotation that waits five seconds for a member that has left.
+/// The plan for an ordinary rotation that waits five seconds for a member that has left, and then skips it.
 pub fn ordinary_plan() -> Plan {
     Plan::Ordinary {
         skip: Default::default(),
         rejoin_wait: Duration::from_secs(5),
+        skip_left: true,
     }
 }
 

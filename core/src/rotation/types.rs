@@ -159,6 +159,8 @@ pub enum Plan {
         /// How long to wait for each member that has just left, in case it is rebooting. The wait also ends once the
         /// member has been gone for that long, and for at least two minutes.
         rejoin_wait: Duration,
+        /// True to change the primary key although members that have left stay off, which locks them out.
+        skip_left: bool,
     },
     /// Sends a new key to selected hosts only, and removes all their other keys, which locks out every other
     /// member. Pauses at [`Progress::Switched`].
@@ -184,6 +186,7 @@ impl Plan {
         Plan::Ordinary {
             skip: BTreeSet::new(),
             rejoin_wait: REJOIN_WAIT,
+            skip_left: false,
         }
     }
 }
@@ -328,6 +331,8 @@ pub enum Cause {
     Timeout,
     /// Members have refused a step.
     Refused,
+    /// Members that have left have not returned within the rejoin wait, and the new primary key would lock them out.
+    MembersLeft,
     /// Another rotation is running. Holds the name of its leader, or an empty string if that is unknown.
     Rival(String),
     /// The operator has cancelled the rotation, or has not continued it in time.

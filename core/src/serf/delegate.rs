@@ -526,6 +526,9 @@ impl Serf {
             is_first_push_pull: is_first,
             lists_me_as_failed: has_failed_there,
         };
+        let is_stranger = peer.is_full_state && !peer.lists_me;
+        self.queries
+            .record_peer_clock(&self.members, remote.query_ltime, is_stranger);
         if self.members.is_in_cluster() {
             let failures = failures.as_deref().unwrap_or_default();
             self.events

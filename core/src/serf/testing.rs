@@ -229,12 +229,22 @@ impl TestNode {
 
     pub fn leave_intent(&mut self, node: &str, ltime: u64) {
         let prune = false;
-        self.receive(SerfMessage::Leave(LeaveIntent { ltime, node, prune }));
+        self.receive(SerfMessage::Leave(LeaveIntent {
+            ltime,
+            node,
+            prune,
+            forced: false,
+        }));
     }
 
     pub fn prune_intent(&mut self, node: &str, ltime: u64) {
         let prune = true;
-        self.receive(SerfMessage::Leave(LeaveIntent { ltime, node, prune }));
+        self.receive(SerfMessage::Leave(LeaveIntent {
+            ltime,
+            node,
+            prune,
+            forced: false,
+        }));
     }
 
     pub fn response(&mut self, (ltime, id): (u64, u32), from: &str, flags: u32, payload: &[u8]) {
@@ -509,7 +519,9 @@ fn describe_event(event: &Event) -> String {
 fn describe_message(bytes: &[u8]) -> String {
     match SerfMessage::decode(bytes) {
         Ok(SerfMessage::Join(JoinIntent { ltime, node })) => format!("join {node} {ltime}"),
-        Ok(SerfMessage::Leave(LeaveIntent { ltime, node, prune })) => {
+        Ok(SerfMessage::Leave(LeaveIntent {
+            ltime, node, prune, ..
+        })) => {
             format!("{} {node} {ltime}", if prune { "prune" } else { "leave" })
         }
         Ok(SerfMessage::UserEvent(event)) => format!("event {} {}", event.ltime, event.name),

@@ -130,7 +130,12 @@ fn join_intent(ltime: u64, node: &str) -> SerfMessage<'_> {
 
 fn leave_intent(ltime: u64, node: &str) -> SerfMessage<'_> {
     let prune = false;
-    SerfMessage::Leave(LeaveIntent { ltime, node, prune })
+    SerfMessage::Leave(LeaveIntent {
+        ltime,
+        node,
+        prune,
+        forced: false,
+    })
 }
 
 /// Delivers a push/pull that lists a member as left.

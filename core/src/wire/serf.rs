@@ -8,7 +8,9 @@ use super::error::{DecodeError, Fault};
 use super::forms::{Address, Name, SenderName};
 use super::kind::serf as kind;
 use super::serf_state::{PushPullState, WireMember};
-use crate::msgpack::{self, FieldCodec, List, Nested, NonEmpty, OrNil, Plain, Reader, Writer, table};
+use crate::msgpack::{
+    self, FieldCodec, List, Nested, NonEmpty, OmitEmpty, OrNil, Plain, Reader, Writer, table,
+};
 
 /// The number of filters in a query. Clients send one filter for names and one for each tag.
 pub const QUERY_FILTERS_MAX: usize = 128;
@@ -94,6 +96,8 @@ table! {
     /// Announces that `node` is about to leave.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct LeaveIntent<'a>, "leave intent", kind::LEAVE {
+        /// True if the intent comes from `force-leave` on another host. Serf neither sends nor reads this field.
+        3 Forced: OmitEmpty<Plain> => pub forced: bool,
         /// Lamport time of the member clock.
         0 LTime: Plain => pub ltime: u64,
         /// The node that leaves.

@@ -257,8 +257,14 @@ fn member() -> impl Strategy<Value = WireMember<'static>> {
 
 fn serf_message() -> impl Strategy<Value = SerfMessage<'static>> {
     prop_oneof![
-        (any::<u64>(), name(), any::<bool>())
-            .prop_map(|(ltime, node, prune)| SerfMessage::Leave(LeaveIntent { ltime, node, prune })),
+        (any::<u64>(), name(), any::<bool>()).prop_map(|(ltime, node, prune)| SerfMessage::Leave(
+            LeaveIntent {
+                ltime,
+                node,
+                prune,
+                forced: false
+            }
+        )),
         (any::<u64>(), name()).prop_map(|(ltime, node)| SerfMessage::Join(JoinIntent { ltime, node })),
         push_pull_state().prop_map(SerfMessage::PushPull),
         (any::<u64>(), text(), bytes(), any::<bool>()).prop_map(|(ltime, name, payload, coalesce)| {

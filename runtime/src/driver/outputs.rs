@@ -11,6 +11,7 @@ use super::counters::increment;
 use super::{Driver, OwnAddress, QueryReply, StopReason};
 use crate::{clock, go, queue};
 use fyrd_core::endpoint::{Link, LinkEvent, Output, Rejection};
+use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::envelope::{Unopened, Unreadable};
 use fyrd_core::node::Effect;
 use fyrd_core::node::memory::{MemberRecord, Record};
@@ -206,6 +207,9 @@ impl Driver {
                     if !self.endpoint.node().snapshot_keeps_old_key() {
                         recorder.note_keyring(self.endpoint.installed_keyring());
                     }
+                    let has_key = self.endpoint.installed_keyring().is_some();
+                    recorder.encrypts =
+                        Some(has_key && self.endpoint.encryption_step() != EncryptionStep::Decrypts);
                     recorder.commit(commit);
                 }
             }

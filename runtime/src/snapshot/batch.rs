@@ -30,6 +30,8 @@ pub(super) struct Batch {
     pub stop: Option<SeedsHash>,
     /// A tag derived from the primary encryption key. `None` keeps the stored value.
     pub key: Option<NonZeroU64>,
+    /// True if the node sends encrypted messages. `None` keeps the stored value.
+    pub encrypts: Option<bool>,
 }
 
 /// The changes to the seen events or queries of one Lamport time.

@@ -129,6 +129,17 @@ pub(super) struct Checkpoint {
     /// The node's seeds, if it has left for a stop. An older release drops this when it writes a checkpoint, so its
     /// leaves count as retirements.
     pub stop: Option<SeedsHash>,
+    /// True if the node sends encrypted messages; `None` if that is not recorded. It is stored as 0 for `None`, 1 for false,
+    /// and 2 for true.
+    pub encrypts: Option<bool>,
+}
+
+impl Checkpoint {
+    /// True if the node has sent encrypted messages. Without a record of that, its key is the evidence.
+    pub fn has_encrypted(&self) -> bool {
+        self.encrypts
+            .unwrap_or(self.key.is_some_and(|key| key != key_tag(None)))
+    }
 }
 
 /// A checksum of a tree. It does not depend on the order of the entries, so it can be updated incrementally.
@@ -418,6 +429,7 @@ pub(super) fn encode_checkpoint(checkpoint: &Checkpoint) -> Vec<u8> {
     let numbers = numbers.chain([runs.count, runs.bytes, runs.checksums]);
     let optional = [checkpoint.key, checkpoint.stop.map(|seeds| seeds.0)];
     let numbers = numbers.chain(optional.map(|number| number.map_or(0, u64::from)));
+    let numbers = numbers.chain(checkpoint.encrypts.map(|encrypts| 1 + u64::from(encrypts)));
 
     let mut out = marks.incarnation.to_be_bytes().to_vec();
     for number in numbers {
@@ -461,6 +473,7 @@ pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
         },
         key: fields.u64().and_then(NonZeroU64::new),
         stop: fields.u64().and_then(NonZeroU64::new).map(SeedsHash),
+        encrypts: fields.u64().filter(|code| *code > 0).map(|code| code > 1),
     })
 }
 
@@ -620,6 +633,7 @@ mod tests {
             },
             key: None,
             stop: None,
+            encrypts: None,
         };
 
         let with_key = Checkpoint {
@@ -632,6 +646,15 @@ mod tests {
             ..checkpoint
         };
         assert_eq!(decode_checkpoint(&encode_checkpoint(&stopped)), Some(stopped));
+
+        assert!(with_key.has_encrypted() && !checkpoint.has_encrypted());
+        for encrypts in [false, true] {
+            let value = encode_checkpoint(&Checkpoint {
+                encrypts: Some(encrypts),
+                ..with_key
+            });
+            assert_eq!(decode_checkpoint(&value).unwrap().has_encrypted(), encrypts);
+        }
 
         let mut value = encode_checkpoint(&with_key);
         value.truncate(value.len() - 8);

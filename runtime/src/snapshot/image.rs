@@ -65,6 +65,7 @@ impl Image {
             written: now.as_nanos(),
             serial,
             key: batch.key,
+            encrypts: batch.encrypts,
             stop: batch.stop,
             ..Checkpoint::default()
         };

@@ -174,6 +174,8 @@ pub struct Recorder {
     is_leaving: bool,
     /// The tag of the primary key, written with each commit. It starts with the value from the last run.
     pub(super) key: Option<NonZeroU64>,
+    /// Whether the node sends encrypted messages, written with each commit.
+    pub(crate) encrypts: Option<bool>,
 }
 
 impl Recorder {
@@ -197,6 +199,7 @@ impl Recorder {
             former_stop: None,
             is_leaving: false,
             key: None,
+            encrypts: None,
         }
     }
 
@@ -269,6 +272,7 @@ impl Recorder {
         self.is_leaving |= commit.left;
         self.mailbox.change(|pending| {
             pending.batch.key = self.key;
+            pending.batch.encrypts = self.encrypts;
             pending.batch.left = self.is_leaving || !self.former_members.is_empty();
             pending.batch.stop = match pending.leave_cause {
                 Some(LeaveCause::Retirement) if self.is_leaving => None,

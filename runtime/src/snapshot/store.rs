@@ -266,6 +266,7 @@ impl Store {
                     written: now.as_nanos(),
                     serial: self.checkpoint.serial + 1,
                     key: batch.key.or(self.checkpoint.key),
+                    encrypts: batch.encrypts.or(self.checkpoint.encrypts),
                     stop: batch.stop,
                     ..self.checkpoint
                 };

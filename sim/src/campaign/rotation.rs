@@ -172,6 +172,7 @@ impl Run {
         let plan = Plan::Ordinary {
             skip,
             rejoin_wait: REJOIN_WAIT,
+            skip_left: false,
         };
         self.world.rotate(leader, plan, new, |rotation| {
             rotation.least_members = least_members

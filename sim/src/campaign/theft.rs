@@ -71,6 +71,7 @@ impl Run {
         let plan = Plan::Ordinary {
             skip,
             rejoin_wait: REJOIN_WAIT,
+            skip_left: false,
         };
         self.world.rotate(leader, plan, key, |_| {});
 

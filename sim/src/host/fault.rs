@@ -466,10 +466,15 @@ fn strip_message(mut message: StreamMessage<'_>, unwanted: &dyn Fn(&str, u32) ->
 
 /// Returns the plan that a host's node gets for a rotation.
 pub(super) fn apply_to_plan(host: &Host, mut plan: Plan) -> Plan {
-    if let Plan::Ordinary { rejoin_wait, .. } = &mut plan
+    if let Plan::Ordinary {
+        rejoin_wait,
+        skip_left,
+        ..
+    } = &mut plan
         && host.faults.has(Fault::SkipRejoinWait(host.id))
     {
         *rejoin_wait = Duration::ZERO;
+        *skip_left = true;
     }
     plan
 }

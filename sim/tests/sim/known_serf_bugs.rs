@@ -395,6 +395,7 @@ fn intent_queues_stay_bounded_under_a_flood_of_joins_and_leaves() {
                 ltime,
                 node: name,
                 prune: false,
+                forced: false,
             });
             world.forge(attacker_addr(), hosts[0], encode_serf(&leave));
             world.forge(attacker_addr(), hosts[0], encode_serf(&join));

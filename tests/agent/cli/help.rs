@@ -23,9 +23,12 @@ fn flags(help: &str) -> String {
 #[test]
 fn each_subcommand_of_keys_has_its_own_help_with_only_its_flags() {
     for (name, expected) in [
-        ("rotate", "print timeout cipher old offline without since trust"),
-        ("install", "here"),
-        ("use", "force timeout here"),
+        (
+            "rotate",
+            "print timeout skip-left cipher old offline without since trust",
+        ),
+        ("install", "force here"),
+        ("use", "force timeout skip-left here"),
         ("remove", "force timeout here"),
         ("list", "format print here"),
         ("export", "out"),

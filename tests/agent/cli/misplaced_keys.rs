@@ -284,11 +284,11 @@ fn errors_hide_a_misplaced_key() {
 }
 
 const PATH_AS_KEY: &str = "/run/secrets/gossipkey";
-const PATH_WARNING: &str = "looks like a path";
+const PATH_ERROR: &str = "looks like a path";
 
 #[test]
-fn only_a_key_that_looks_like_a_path_gets_a_warning() {
-    for (key, warns) in [
+fn only_a_key_that_looks_like_a_path_is_refused() {
+    for (key, is_refused) in [
         (PATH_AS_KEY, true),
         ("/run/secrets/gossipKey", false),
         ("/run/secrets/gossipkey==", false),
@@ -299,40 +299,52 @@ fn only_a_key_that_looks_like_a_path_gets_a_warning() {
             Variable(&format!("FYRD_ENCRYPT_KEY={key}")),
             File(&format!(r#"{{"encrypt_key": "{key}"}}"#)),
         ] {
-            let (code, checked) = given.validate(None);
-            assert_eq!(code, Some(0), "{given:?}: {checked}");
-            for output in [given.agent(None).start().log(), checked] {
-                assert!(
-                    output.contains(PATH_WARNING) == warns && !output.contains(key),
-                    "{given:?}: {output}"
-                );
+            if is_refused {
+                for output in given.errors() {
+                    assert!(
+                        output.contains(PATH_ERROR) && !output.contains(key),
+                        "{given:?}: {output}"
+                    );
+                }
+            } else {
+                assert_eq!(given.validate(None).0, Some(0), "{given:?}");
             }
         }
     }
 
     for output in Flags("-encrypt=/run/secrets/key").errors() {
-        assert!(!output.contains(PATH_WARNING), "{output}");
+        assert!(!output.contains(PATH_ERROR), "{output}");
     }
 }
 
 #[test]
 fn the_advice_for_a_path_as_the_key_keeps_the_cluster_together() {
-    let config = format!(r#"{{"encrypt_key": "{PATH_AS_KEY}"}}"#);
-    let mut a = File(&config).agent(None).start();
-    let b = AgentBuilder::new(Kind::Fyrd, "b")
-        .key(Some(PATH_AS_KEY))
-        .join(&a)
-        .start();
+    let builder = |name| {
+        AgentBuilder::new(Kind::Fyrd, name)
+            .with_file("key", PATH_AS_KEY)
+            .arg("-encrypt-file=key")
+    };
+    let a = builder("a").start();
+    let b = builder("b").join(&a).start();
     wait_all_alive(&[&a, &b]);
 
+    assert_eq!(
+        a.info()["encryption"]["primary_key"],
+        crate::support::keys::fingerprint(PATH_AS_KEY)
+    );
     b.cli(&["keys", "rotate"]).success();
-    a.cli(&["keys", "export", &format!("-out={}", a.file("key").display())])
-        .success();
-    a.write("a.json", r#"{"encrypt_key_file": "key"}"#);
-    a.kill();
-    a.restart();
+}
 
-    a.cli(&["join", &b.address()]).success();
-    wait_all_alive(&[&a, &b]);
-    assert_eq!(a.log_count(PATH_WARNING), 1);
+#[test]
+fn a_key_in_a_misspelt_variable_is_refused_unless_the_agent_has_another() {
+    let variable = format!("FYRD_ENCRYPTION_KEY={}", crate::support::KEY_32);
+    for output in Variable(&variable).errors() {
+        assert!(output.contains("FYRD_ENCRYPTION_KEY is ignored"), "{output}");
+    }
+    Variable(&variable)
+        .agent(None)
+        .key(Some(crate::support::KEY_16))
+        .start();
+    Variable("FYRD_KEYS_SERVICE_HOST=10.96.0.7").agent(None).start();
+    File(r#"{"encrypt_key": ""}"#).agent(None).start();
 }

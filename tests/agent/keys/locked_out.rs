@@ -84,7 +84,7 @@ fn a_locked_out_host_that_is_given_a_key_that_it_has_is_not_told_to_generate_one
     let [a, mut b] = cluster(["a", "b"]);
     miss_rotation(&mut b, &a);
     b.wait_for_log("a uses a different key");
-    b.cli(&["keys", "install", WRONG]).success();
+    b.cli(&["keys", "install", "-force", WRONG]).success();
 
     for (key, advice) in [(OLD, "a host that took part"), (WRONG, "run 'fyrd keys use ")] {
         let refused = run_step(&b, "install", key);
@@ -97,7 +97,7 @@ fn a_locked_out_host_that_is_given_a_key_that_it_has_is_not_told_to_generate_one
 
 /// Requires that cluster-wide changes name `keys recover` if the host is locked out, and the usual advice if not.
 fn assert_advice_of_refused_changes(host: &Agent, is_locked_out: bool) {
-    let installed = host.cli(&["keys", "install", WRONG]);
+    let installed = host.cli(&["keys", "install", "-force", WRONG]);
     for step in ["use", "remove", "rotate"] {
         let refused = host.cli(&["keys", step, "-timeout=1s", WRONG]);
         assert_eq!(refused.code, Some(1), "{refused:?}");

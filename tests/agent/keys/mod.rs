@@ -12,6 +12,7 @@ mod missed_switch;
 mod offline;
 mod recover;
 mod recovery_tokens;
+mod refusals;
 mod rotation;
 mod secrets;
 mod stored_keyring;

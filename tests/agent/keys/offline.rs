@@ -211,7 +211,7 @@ fn a_grant_covers_only_its_hosts_and_expires() {
     let [lead, n2, mut retired, mut laptop] = cluster(retry_join);
     retired.cli(&["leave"]).success();
     retired.wait_for_exit();
-    let output = rotate(&lead, &["-offline=1h", "-timeout=2s"]);
+    let output = rotate(&lead, &["-offline=1h", "-timeout=2s", "-skip-left"]);
     assert!(output.stderr.contains("fyrd keys token lost\n"), "{output:?}");
     output.success();
     n2.wait_for_log(GRANT_LOG_LINE);

@@ -181,7 +181,10 @@ fn a_start_without_a_key_names_the_likely_cause_and_keeps_the_stored_keyring() {
     assert!(!agent.log().contains("FYRD_ENCRYPT"));
 
     let config = agent.read("a.json");
-    agent.write("a.json", r#"{"encrypt_key": "", "keyring_file": ""}"#);
+    agent.write(
+        "a.json",
+        r#"{"encrypt_key": "", "keyring_file": "", "encrypt_verify_incoming": false}"#,
+    );
     crash_and_restart(&mut agent);
     let member = AgentBuilder::new(Kind::Fyrd, "b").join(&agent).start();
     wait_all_alive(&[&agent, &member]);
@@ -230,7 +233,10 @@ fn the_key_can_be_replaced_by_hand_with_a_stored_keyring() {
         assert_eq!(agent.info()["encryption"].contains_key("key_warning"), warns);
     }
 
-    let forgets = AgentBuilder::new(Kind::Fyrd, "b").key(Some(OLD)).start();
+    let forgets = AgentBuilder::new(Kind::Fyrd, "b")
+        .key(Some(OLD))
+        .arg("-snapshot=")
+        .start();
     let refused = keys_here(&forgets, &["install"]);
     assert!(refused.stdout.contains("requires a snapshot"), "{refused:?}");
 }
@@ -277,7 +283,7 @@ fn key_changes_wait_for_a_restarting_member_and_name_an_absent_one() {
     }
 
     leave(&mut b);
-    let output = a.cli(&["keys", "rotate", "-timeout=1s"]);
+    let output = a.cli(&["keys", "rotate", "-timeout=1s", "-skip-left"]);
     assert!(
         output.code == Some(0) && output.stderr.contains("b has left"),
         "{output:?}"
@@ -347,6 +353,7 @@ fn key_changes_succeed_but_warn_about_members_that_will_lose_them_on_restart() {
     let kept = builder("kept", OLD).start();
     let forgets = AgentBuilder::new(Kind::Fyrd, "forgets")
         .key(Some(OLD))
+        .arg("-snapshot=")
         .join(&kept)
         .start();
     let changed = builder("changed", OLD).join(&kept).start();
@@ -365,10 +372,10 @@ fn key_changes_succeed_but_warn_about_members_that_will_lose_them_on_restart() {
     let by_flag = format!("-use={NEW}");
     let remove = format!("-remove={OLD}");
     for args in [
-        &["use", NEW][..],
-        &[&by_flag],
-        &["remove", OLD],
-        &[&remove],
+        &["use", NEW, "-force"][..],
+        &[&by_flag, "-force"],
+        &["remove", OLD, "-force"],
+        &[&remove, "-force"],
         &["rotate", NEW],
     ] {
         let done = kept.cli(&[&["keys"], args].concat());
@@ -417,7 +424,7 @@ fn a_rotation_stops_after_the_installation_while_a_member_cannot_store_the_key()
         for text in [
             "in doubt:  full  cannot store the new key",
             "not every member has stored the new key",
-            &format!("run 'keys use {new}' and 'keys remove {old}'"),
+            &format!("run 'keys use -force {new}' and 'keys remove -force {old}'"),
             "Fix the errors above",
         ] {
             assert!(stopped.stdout.contains(text), "{stopped:?}");
@@ -464,7 +471,7 @@ fn a_keyring_file_that_changes_under_the_agent_is_reported() {
     rotate(&agent, NEW);
     assert_eq!(restart_warning(&agent), "");
 
-    agent.write("ring", OLD);
+    agent.write("ring", OTHER);
     let warning = "has changed, so the next restart will use different keys";
     until("info warns", || restart_warning(&agent).contains(warning));
     agent.signal("HUP");

@@ -531,7 +531,7 @@ fn a_rotation_waits_only_once_for_a_member_that_stays_away() {
 
     let started_at = Instant::now();
     block_on(a.keys().install(&new)).unwrap();
-    block_on(a.keys().use_key(&new)).unwrap();
+    block_on(a.keys().skip_left().use_key(&new)).unwrap();
     block_on(a.keys().remove(&old)).unwrap();
     assert!(
         (30..60).contains(&started_at.elapsed().as_secs()),

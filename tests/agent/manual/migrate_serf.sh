@@ -289,6 +289,21 @@ newer_files_of_serf_are_kept() {
     if grep newer /var/lib/serf/tags; then exit 1; fi
 }
 
+a_start_of_fyrd_by_hand_does_not_restore_a_retired_key() {
+    rejoins switch-service fyrd
+    systemctl disable --now fyrd
+    systemctl start serf
+    eventually 'serf members -status=alive | grep gamma'
+    key=$(serf keygen)
+    serf keys -install="$key"
+    systemctl stop serf
+    systemctl start fyrd
+
+    MIGRATE_TIMEOUT=20 migrate-serf restore-service
+    runs go
+    grep -F "$key" /var/lib/serf/ring
+}
+
 a_copy_that_failed_halfway_is_repeated() {
     serf tags -set role=first
     rejoins switch-service fyrd

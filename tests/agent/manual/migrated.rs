@@ -181,6 +181,7 @@ fn a_rollback_uses_the_newest_state_and_the_right_snapshot() {
         "a_wrong_snapshot_path_changes_nothing",
         "the_state_of_a_disabled_agent_is_copied_back",
         "newer_files_of_serf_are_kept",
+        "a_start_of_fyrd_by_hand_does_not_restore_a_retired_key",
         "a_copy_that_failed_halfway_is_repeated",
         "a_damaged_snapshot_does_not_prevent_a_rollback",
         "a_second_rollback_does_not_restart_a_serf_without_files",

@@ -48,7 +48,7 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
     wait_for_statuses(&agents.iter().collect::<Vec<_>>(), &left);
 
     agents[0].cli(&["keys", "install", NEW_KEY]).success();
-    let rotated = agents[0].cli(&["keys", "rotate", "-timeout=5s", NEW_KEY]);
+    let rotated = agents[0].cli(&["keys", "rotate", "-timeout=5s", "-skip-left", NEW_KEY]);
     assert!(
         rotated
             .stderr
@@ -86,7 +86,7 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
     wait_all_alive(&agents.iter().collect::<Vec<_>>());
 }
 
-/// Like Serf, the command reports success, but it also names the members that may be locked out.
+/// With `-force`, the command reports success like Serf, but it also names the members that may be locked out.
 #[test]
 fn keys_use_warns_about_failed_members() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -98,7 +98,7 @@ fn keys_use_warns_about_failed_members() {
     );
     agents[0].cli(&["keys", "-install", NEW_KEY]).success();
 
-    let used = agents[0].cli(&["keys", "-use", NEW_KEY]);
+    let used = agents[0].cli(&["keys", "-force", "-use", NEW_KEY]);
     assert!(
         used.stderr.contains("These members did not answer: h3 (failed)."),
         "{used:?}"
@@ -116,7 +116,7 @@ fn a_key_that_a_member_still_uses_is_not_removed() {
     agents[2].kill();
     let failed = [("h1", "alive"), ("h2", "alive"), ("h3", "failed")];
     wait_for_statuses(&[&agents[0], &agents[1]], &failed);
-    agents[0].cli(&["keys", "-use", NEW_KEY]).success();
+    agents[0].cli(&["keys", "-force", "-use", NEW_KEY]).success();
     eventually("the change is no longer passed on", TIMEOUT, || {
         let waiting = [0, 1].map(|index: usize| agents[index].info()["serf"]["query_queue"].clone());
         if waiting == ["0", "0"] {
@@ -150,9 +150,13 @@ fn a_key_that_a_member_still_uses_is_not_removed() {
 #[test]
 fn keys_use_fails_and_names_a_member_that_does_not_answer() {
     // Without -force, the member can be declared failed while the command lists the keys.
-    for (force, warning) in [
-        ("-force", "These members did not answer: h3"),
-        ("-force=false", "h3"),
+    for (force, error, warning) in [
+        (
+            "-force",
+            "2/3 nodes reported success",
+            "These members did not answer: h3",
+        ),
+        ("-force=false", "would be locked out", "h3"),
     ] {
         let directory = tempfile::tempdir().expect("a directory");
         let agents = cluster(&directory, &["h1", "h2", "h3"]);
@@ -163,8 +167,11 @@ fn keys_use_fails_and_names_a_member_that_does_not_answer() {
         agents[2].signal("CONT");
 
         assert_eq!(used.code, Some(1), "{used:?}");
-        assert!(used.stdout.contains("2/3 nodes reported success"), "{used:?}");
-        assert!(used.stderr.contains(warning), "{used:?}");
+        assert!(used.stdout.contains(error), "{used:?}");
+        assert!(
+            format!("{}{}", used.stdout, used.stderr).contains(warning),
+            "{used:?}"
+        );
     }
 }
 

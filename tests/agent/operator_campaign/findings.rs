@@ -29,7 +29,7 @@ pub enum Violation {
     RetiredKey,
     /// A host whose snapshot was deleted has other keys than the configured one.
     KeysSurviveDeletion,
-    /// A host is locked out, and no command has named it.
+    /// A host is locked out by commands that have succeeded, although it was neither removed nor skipped, or not named.
     SilentLockout,
     /// A host is locked out by a command that should have waited for its restart.
     RestartNotAwaited,

@@ -195,6 +195,12 @@ fn hosts_that_missed_all_or_part_of_a_rotation_name_the_key_and_catch_up() {
 }
 
 #[test]
+fn a_host_that_stays_off_is_not_locked_out_by_a_command_that_succeeds() {
+    let actions = [vec![Stop(vec![1], Signal::Int)], keys(KeyStep::Rotate)];
+    run("host stays off", Setup::default(), &actions.concat());
+}
+
+#[test]
 fn an_offline_host_returns_even_if_it_crashed_after_the_install() {
     let crash = |host| vec![Stop(vec![host], Signal::Kill), AwaitFailure(0, host)];
     let rounds = [vec![], keys(KeyStep::Install)]

@@ -54,6 +54,16 @@ pub(super) enum KeyChange {
     Remove,
 }
 
+impl KeyChange {
+    pub fn messages(self) -> &'static OperationMessages {
+        match self {
+            KeyChange::Install => &INSTALL_MESSAGES,
+            KeyChange::Use => &USE_MESSAGES,
+            KeyChange::Remove => &REMOVE_MESSAGES,
+        }
+    }
+}
+
 impl Action {
     pub fn parse(line: &[OsString]) -> Result<(Action, Flags), Failure> {
         // Serf's form ignores everything from the first positional argument on. In the form with subcommands,
@@ -97,17 +107,19 @@ impl Action {
     /// The names of the flags on the command line that have no effect on this action.
     pub fn ignored_flags(&self, flags: &Flags) -> Vec<String> {
         let accepted: &[&str] = match self {
-            Action::SerfFlag(KeyOperation::Use(_), _) => &["force"],
+            Action::SerfFlag(KeyOperation::Install(_) | KeyOperation::Use(_), _) => &["force"],
             Action::SerfFlag(KeyOperation::Remove(_), _) => &["force", "timeout"],
-            Action::Change(KeyChange::Use | KeyChange::Remove, _) => &["force", "timeout"],
+            Action::Change(KeyChange::Install, _) => &["force"],
+            Action::Change(KeyChange::Use, _) => &["force", "timeout", "skip-left"],
+            Action::Change(KeyChange::Remove, _) => &["force", "timeout"],
             Action::List { .. } => &["format", "print"],
             Action::Export { .. } => &["out"],
             Action::Recover(_) => &["force"],
-            Action::Rotate(_) => &["cipher", "print", "timeout", "old", "offline"],
+            Action::Rotate(_) => &["cipher", "print", "timeout", "old", "offline", "skip-left"],
             Action::RotateWithout(_) => &["cipher", "print", "timeout", "without", "since", "trust"],
             Action::HostKeys { .. } => &["format"],
             Action::LocalKeyring(_) => &["here"],
-            Action::SerfFlag(..) | Action::Change(KeyChange::Install, _) => &[],
+            Action::SerfFlag(..) => &[],
         };
         subcommand_flags()
             .map(|flag| flag.get_id().to_string())

@@ -1,16 +1,12 @@
 //! `keys install`, `use` and `remove`: changes the keyrings of all members, unless that could lock one out.
-//!
-//! See [`crate::cli::keys`] for the terms *survey* and *silent*.
 
 use super::action::KeyChange;
 use super::list::print_absent_members;
-use super::messages::{INSTALL_MESSAGES, REMOVE_MESSAGES, USE_MESSAGES};
+use super::refusals::{refuse_if_locked_out, refuse_later_lockout, refuse_lockout};
 use super::request::{self, run_on_all_members};
 use super::rotate::{offline, withdraw};
-use super::survey::Survey;
-use super::{agent_state, lockout_checks, lockout_warnings, missed_switch, progress, rejoin_wait, unsaved};
+use super::{lockout_checks, lockout_warnings, missed_switch, progress, rejoin_wait, unsaved};
 use crate::cli::flags::Flags;
-use crate::cli::output::table;
 use crate::cli::{Failure, Terminal, rpc};
 use crate::rpc::client::{Client, KeyOperation};
 use fyrd_keys::Key;
@@ -23,11 +19,7 @@ pub(super) async fn change_keys(
     key_argument: &str,
     flags: &Flags,
 ) -> Result<(), Failure> {
-    let messages = match verb {
-        KeyChange::Install => &INSTALL_MESSAGES,
-        KeyChange::Use => &USE_MESSAGES,
-        KeyChange::Remove => &REMOVE_MESSAGES,
-    };
+    let messages = verb.messages();
     if verb == KeyChange::Remove
         && withdraw::remove_if_held_back(terminal, client, key_argument, flags).await?
     {
@@ -39,6 +31,9 @@ pub(super) async fn change_keys(
     let operation = match verb {
         KeyChange::Install => {
             let key = Key::parse(key_argument).map_err(rpc::failed(messages.failure))?;
+            if !flags.is_set("force") {
+                refuse_if_locked_out(terminal, client, verb).await?;
+            }
             KeyOperation::Install(key.to_text())
         }
         KeyChange::Use | KeyChange::Remove => {
@@ -65,6 +60,10 @@ pub(super) async fn change_keys(
                 .map_err(rpc::failed(messages.failure))?;
             if !flags.is_set("force") {
                 refuse_lockout(terminal, client, verb, &key, &survey).await?;
+                if survey.holder_count(&key) > 0 {
+                    let skips_left = verb == KeyChange::Remove || flags.is_set("skip-left");
+                    refuse_later_lockout(terminal, client, verb, &key, skips_left).await?;
+                }
             }
 
             match verb {
@@ -100,53 +99,4 @@ pub(super) async fn change_keys(
         unsaved::warn_if_not_persisted(terminal, client).await;
     }
     Ok(())
-}
-
-/// Fails if removing or using the key could lock a member out, and prints the members at risk.
-pub(super) async fn refuse_lockout(
-    terminal: &mut Terminal<'_>,
-    client: &mut Client,
-    verb: KeyChange,
-    key: &Key,
-    survey: &Survey,
-) -> Result<(), Failure> {
-    let silent = lockout_warnings::find_silent_members(terminal, client, survey).await;
-    let (objections, mut advice, failure) = match verb {
-        KeyChange::Use => (
-            lockout_checks::lockout_risks_of_use(key, survey, &silent),
-            lockout_checks::use_refused_message(key, survey),
-            USE_MESSAGES.failure,
-        ),
-        _ => (
-            lockout_checks::lockout_risks_of_removal(key, survey, &silent),
-            lockout_checks::removal_refused_message(key, survey),
-            REMOVE_MESSAGES.failure,
-        ),
-    };
-
-    if objections.is_empty() {
-        if verb == KeyChange::Remove
-            && let Some(why) = lockout_checks::still_primary_error(key, survey)
-        {
-            return Err(Failure::error(format!("\n{failure}: {why}")));
-        }
-        return Ok(());
-    }
-
-    terminal.line(table::columns(&objections));
-    // On a terminal, the table above already shows the missing members, so do not repeat them on stderr.
-    if !terminal.is_screen() && survey.response_count < survey.queried_count {
-        lockout_warnings::warn_of_missing_members(terminal, survey, &silent);
-    } else if !silent.is_empty() {
-        terminal.help(progress::PING_ADVICE);
-    }
-    if agent_state::is_locked_out(client).await {
-        advice = lockout_checks::locked_out_message(verb, key);
-    } else if survey.is_confirmed_by_all() {
-        // All members have answered, so the only objection is that some of them lack a key.
-        terminal.help("A host may have joined after the new key was installed: repeat 'keys install'.\n");
-    }
-
-    terminal.line("");
-    Err(Failure::error(format!("{failure}: {advice}")))
 }

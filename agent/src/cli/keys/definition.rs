@@ -53,7 +53,10 @@ pub fn define() -> Command {
 /// The flags of all subcommands. Only shell completions show these descriptions; each subcommand's help has its own.
 pub(super) fn subcommand_flags() -> impl Iterator<Item = Arg> {
     let general = [
-        flags::boolean("force", "With 'use', 'remove' and 'recover': skip the checks."),
+        flags::boolean(
+            "force",
+            "With 'install', 'use', 'remove' and 'recover': skip the checks.",
+        ),
         flags::string(
             "format",
             "text",
@@ -62,6 +65,10 @@ pub(super) fn subcommand_flags() -> impl Iterator<Item = Arg> {
         flags::boolean("here", "Change or list only the local agent's keys."),
         flags::string("out", "<file>", "With 'export': write the key to this file."),
         flags::boolean("print", "With 'list' and 'rotate': print the keys themselves."),
+        flags::boolean(
+            "skip-left",
+            "With 'rotate' and 'use': go on without members that have left.",
+        ),
         flags::duration(
             "timeout",
             "<duration>",
@@ -77,8 +84,8 @@ fn serf_flags() -> [Arg; 4] {
         flags::string(
             "use",
             "<key>",
-            "Like 'use', with Serf's output, but never waits for rebooting members. Refuses only if a live \
-             member reports that it lacks the key.",
+            "Like 'use', with Serf's output, but never waits for rebooting members, and does not stop for \
+             those that have left.",
         ),
         flags::string(
             "remove",

@@ -22,18 +22,11 @@ const RESTORE_ADVICE: &str = "To restore a member that missed the key, run 'fyrd
 
 const TOKEN_ADVICE: &str = "A member with a host key also accepts the token from 'fyrd keys token NAME', which is safe to send by email.";
 
-/// Warns on stderr about the members that have left, except those in `reported`. Adds the new names to
-/// `reported`.
-pub(super) async fn warn_of_left_members(
-    terminal: &mut Terminal<'_>,
-    client: &mut Client,
-    reported: &mut BTreeSet<String>,
-) {
+/// Warns on stderr about the members that have left.
+pub(super) async fn warn_of_left_members(terminal: &mut Terminal<'_>, client: &mut Client) {
     // The names are only for a warning, so an error does not fail the command.
     let members = all_known_members(client).await.unwrap_or_default();
-    let mut names = members_that_left(&members);
-    names.retain(|name| reported.insert(name.clone()));
-    if let Some(text) = left_members_warning(&names) {
+    if let Some(text) = left_members_warning(&members_that_left(&members)) {
         terminal.help(&format!("{text} {}\n", restore_advice(client).await));
     }
 }

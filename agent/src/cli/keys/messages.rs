@@ -1,4 +1,5 @@
-//! The lines that frame each key operation. They are the same as Serf's, because scripts match them.
+//! The messages that key commands share. The lines that frame each operation are the same as Serf's, because scripts
+//! match them.
 
 /// The messages that the command prints at the start of a key operation, on success and on failure.
 #[derive(Clone, Copy, Debug)]
@@ -37,3 +38,6 @@ pub(super) const LIST_MESSAGES: OperationMessages = OperationMessages {
     failure: "Failed to gather member keys",
     if_missed: None,
 };
+
+/// The reason to refuse a new primary key while members that have left stay off.
+pub(super) const LEFT_MEMBERS_ERROR: &str = "members that have left would be locked out";

@@ -29,6 +29,7 @@ mod missed_switch;
 mod names;
 mod progress;
 mod recover;
+mod refusals;
 mod rejoin_wait;
 mod request;
 mod rotate;

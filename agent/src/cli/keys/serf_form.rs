@@ -5,9 +5,9 @@
 use zeroize::Zeroizing;
 
 use super::action::KeyChange;
-use super::change::refuse_lockout;
 use super::list::print_table;
 use super::messages::{OperationMessages, REMOVE_MESSAGES, USE_MESSAGES};
+use super::refusals::{refuse_if_locked_out, refuse_later_lockout, refuse_lockout};
 use super::request::{self, run_or_show_partial_keys};
 use super::rotate::withdraw;
 use super::survey::{self, Survey};
@@ -40,16 +40,14 @@ pub(super) async fn run_serf_form(
             Failure::Error(problem.about(messages.failure))
         })?;
 
-    // An agent that rejects the listing rejects the change too, with the error that scripts expect.
-    let mut before_switch = None;
+    if matches!(operation, KeyOperation::Install(_)) && !flags.is_set("force") {
+        refuse_if_locked_out(terminal, client, KeyChange::Install).await?;
+    }
     if let KeyOperation::Use(text) = &operation
         && !flags.is_set("force")
         && let Ok(key) = Key::parse(text)
-        && is_listing_safe_for_serf(terminal, client).await
-        && let Ok(survey) = request::list_member_keys(terminal, client).await
     {
-        refuse_partial_switch(terminal, &survey, &key)?;
-        before_switch = Some(survey);
+        check_switch(terminal, client, &key).await?;
     }
     let mut warning = None;
     if let KeyOperation::Remove(text) = &operation
@@ -63,9 +61,6 @@ pub(super) async fn run_serf_form(
     let is_install = matches!(operation, KeyOperation::Install(_));
     let can_lock_out = operation.can_lock_out();
     let response = run_or_show_partial_keys(terminal, client, operation, messages, print_keys).await?;
-    if let Some(survey) = &before_switch {
-        fail_if_silent_members_were_skipped(terminal, client, survey, &response).await?;
-    }
 
     terminal.line(format!("==> {}", messages.success));
     if let Some(warning) = warning {
@@ -162,25 +157,30 @@ fn refuse_partial_switch(terminal: &mut Terminal<'_>, survey: &Survey, key: &Key
     )))
 }
 
-/// A member can be declared failed while the listing waits for it, and the switch then succeeds without it.
-/// It was alive when the command began, so this fails as Serf does.
-async fn fail_if_silent_members_were_skipped(
-    terminal: &mut Terminal<'_>,
-    client: &mut Client,
-    listing: &Survey,
-    switch: &KeyResponse,
-) -> Result<(), Failure> {
-    let asked = listing.queried_count;
-    if listing.response_count >= asked || switch.num_resp >= asked {
-        return Ok(());
+/// Fails if making `key` the primary key could lock out a member that has not left.
+async fn check_switch(terminal: &mut Terminal<'_>, client: &mut Client, key: &Key) -> Result<(), Failure> {
+    if is_listing_safe_for_serf(terminal, client).await {
+        // An agent that rejects the listing rejects the change too, with the error that scripts expect.
+        let Ok(survey) = request::list_member_keys(terminal, client).await else {
+            return Ok(());
+        };
+        refuse_partial_switch(terminal, &survey, key)?;
+        if !survey.is_confirmed_by_all() || !survey.is_truncated {
+            refuse_lockout(terminal, client, KeyChange::Use, key, &survey).await?;
+        }
+    } else {
+        let members = survey::all_known_members(client)
+            .await
+            .map_err(rpc::failed(USE_MESSAGES.failure))?;
+        let unlisted = Survey {
+            is_truncated: true,
+            ..Survey::from_counts(&KeyResponse::default(), &members)
+        };
+        if !unlisted.failed_or_leaving.is_empty() {
+            refuse_lockout(terminal, client, KeyChange::Use, key, &unlisted).await?;
+        }
     }
-
-    lockout_warnings::warn_of_lockout(terminal, client, switch, &USE_MESSAGES).await;
-    terminal.line("");
-    Err(Failure::error(format!(
-        "{}: {}/{asked} nodes reported success",
-        USE_MESSAGES.failure, switch.num_resp
-    )))
+    refuse_later_lockout(terminal, client, KeyChange::Use, key, true).await
 }
 
 /// Lists the keys of all members, and fails if removing `key` could lock one of them out.
@@ -197,5 +197,8 @@ async fn check_removal(
         }
     };
     refuse_lockout(terminal, client, KeyChange::Remove, key, &survey).await?;
+    if survey.holder_count(key) > 0 {
+        refuse_later_lockout(terminal, client, KeyChange::Remove, key, true).await?;
+    }
     Ok(survey)
 }

@@ -52,6 +52,7 @@ fn rotate() -> Command {
                  rebooting, and 30s for each step.",
             ),
         ])
+        .arg(skip_left_flag())
         .args(rotation_flags())
 }
 
@@ -71,6 +72,7 @@ fn install() -> Command {
             "keys install [options] key\n\
              keys install -here [options]",
         )
+        .arg(flags::boolean("force", "Proceed even if other members refuse this host's key."))
         .arg(flags::boolean(
             "here",
             "Read the key from standard input, and install it on the local agent only. The key is held back \
@@ -83,7 +85,7 @@ fn use_key() -> Command {
         .about("Make an installed key the primary key")
         .long_about(format!(
             "Make an installed key, given as a key or a fingerprint, the primary key of every member. Refuses if \
-             that could lock out a live or failed member. {CONFIRMATION} {MEMBER_DOWN}\n\n\
+             that could lock out a member. {CONFIRMATION} {MEMBER_DOWN}\n\n\
              {PERSISTENCE}"
         ))
         .after_help("fyrd keys use \"$key\"")
@@ -92,6 +94,7 @@ fn use_key() -> Command {
              keys use -here [options]",
         )
         .args(lockout_flags())
+        .arg(skip_left_flag())
         .arg(flags::boolean(
             "here",
             "Make the key from 'install -here' the primary key of the local agent only.",
@@ -269,8 +272,8 @@ pub(super) fn rotation_flags() -> [Arg; 6] {
             "since",
             "<date>",
             "With -without: date of the theft, such as 2026-03-01. Hosts first seen on or after this date \
-             are also excluded. Dates are in UTC: east of it, pass the day before the theft, or a host that \
-             joined early that morning gets the new key. Defaults to a week ago.",
+             are also excluded. The day begins at local midnight; east of UTC, hosts from the day before \
+             can be excluded too. Defaults to a week ago.",
         ),
         flags::list(
             "trust",
@@ -289,6 +292,13 @@ fn lockout_flags() -> [Arg; 2] {
             "How long to wait for a member that may be rebooting. Defaults to 2m.",
         ),
     ]
+}
+
+fn skip_left_flag() -> Arg {
+    flags::boolean(
+        "skip-left",
+        "After the wait, go on without members that have left, which locks them out. For autoscaled clusters.",
+    )
 }
 
 fn format_flag() -> Arg {

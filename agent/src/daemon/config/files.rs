@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 use crate::daemon::config::error::JsonSource;
 use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, EmbeddedSetting, Options};
 use crate::daemon::config::secret_files::warn_if_exposed;
-use crate::daemon::config::variables::{env_var, misnamed_key_variables};
+use crate::daemon::config::variables::{IgnoredKeyVariable, env_var};
 use crate::daemon::config::{decode, paths, seeds};
 use crate::events::directory::is_hidden_or_backup;
 use crate::go;
@@ -287,7 +287,13 @@ pub(crate) fn read_collecting_errors(
     sources
         .notices
         .extend(paths::control_character_warnings(&options));
-    sources.ineffective_key_settings.extend(misnamed_key_variables());
+    for variable in IgnoredKeyVariable::find_all() {
+        sources.ineffective_key_settings.push(variable.describe());
+        if variable.is_meant_as_key {
+            let refusal = format!("The agent would run without encryption: {}", variable.describe());
+            options.ignored_key_flag.get_or_insert(refusal);
+        }
+    }
     if options.has_key() {
         sources.ineffective_key_settings.clear();
     }

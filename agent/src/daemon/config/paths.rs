@@ -32,7 +32,7 @@ pub(crate) fn clear_misplaced_keys(options: &mut Options) -> Vec<Problem> {
 }
 
 /// True if the string looks like an encryption key, or like the content of a keyring file.
-fn looks_like_key(text: &str) -> bool {
+pub(super) fn looks_like_key(text: &str) -> bool {
     text.split(['[', ',', ']', '\n']).any(|part| {
         let part = without_quotes(part.trim());
         // A path such as /etc/fyrd/secrets/keys is valid base64, too.
@@ -40,15 +40,15 @@ fn looks_like_key(text: &str) -> bool {
     })
 }
 
-/// A warning if the encryption key is a path that happens to be valid base64. It is no error, because a cluster may
-/// run with that key. It omits the path, which is the key.
-pub(crate) fn path_as_key_warning(options: &Options) -> Option<&'static str> {
+/// An error if the encryption key is a path that happens to be valid base64. It omits the path, which a cluster may be
+/// using as its key.
+pub(crate) fn path_as_key_error(options: &Options) -> Option<&'static str> {
     let text = options.encrypt_key.expose();
     let looks_like_path = text.contains('/') && !text.contains(char::is_uppercase) && !text.contains('=');
-    (looks_like_path && parse_key(&options.encrypt_key).is_ok()).then_some(
-        "Warning: -encrypt (encrypt_key) looks like a path, but that text itself is the key, so it is easy to guess. \
-         Run 'fyrd keys rotate' on one host. Then, on each host, run 'fyrd keys export -out=FILE', make that file readable \
-         for the agent's user, and replace the setting with -encrypt-file=FILE (encrypt_key_file)",
+    ((looks_like_path || Path::new(text).is_file()) && parse_key(&options.encrypt_key).is_ok()).then_some(
+        "-encrypt (encrypt_key) looks like a path, but that text itself would be the key, which is easy to guess. Pass a \
+         key file with -encrypt-file=FILE (encrypt_key_file). If the cluster already runs with this text as its key, put \
+         the text into that file on each host, and then run 'fyrd keys rotate'",
     )
 }
 

@@ -47,6 +47,7 @@ use fyrd_runtime::address::{self, DEFAULT_PORT, InterfaceError};
 use fyrd_runtime::driver::{DriverConfig, LinkScope};
 use fyrd_runtime::members::reserved;
 use fyrd_runtime::problem::Problem;
+use fyrd_runtime::snapshot::Preview;
 
 /// The settings that a reload can replace.
 #[derive(Clone, Debug)]
@@ -70,7 +71,6 @@ impl ReloadableSettings {
         }
 
         check_embedded_settings(options, found);
-        found.warn(paths::path_as_key_warning(options));
         found.warn(addresses::bare_port_warnings(options));
         found.warn(paths::tilde_warnings(options));
 
@@ -167,6 +167,19 @@ impl Setup {
         let lacks_key = !options.has_key() && !found.has_unreadable_file;
         if lacks_key && let Some(refusal) = &options.ignored_key_flag {
             found.add(PreventsStartup, refusal.as_str());
+        }
+
+        let path = &options.snapshot_path;
+        let accepts_plaintext = options.encrypt_verify_incoming == Some(false);
+        if lacks_key && !accepts_plaintext && !path.is_empty() && Preview::has_encrypted(Path::new(path)) {
+            let refusal = format!(
+                "The agent has no key, but its last run was encrypted, as the snapshot {path} shows. Configure the key, or \
+                 set encrypt_verify_incoming to false to run without encryption"
+            );
+            found.add(PreventsStartup, refusal);
+        }
+        if let Some(refusal) = paths::path_as_key_error(&options) {
+            found.add(PreventsStartup, refusal);
         }
 
         let invalid = |problem: Problem| problem.about("Invalid bind address");

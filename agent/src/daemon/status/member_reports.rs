@@ -1,27 +1,18 @@
 //! Queries members for their status reports: version, health, uptime, and the fingerprint of the
 //! configuration. Members are queried only when a client requests the reports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::time::timeout;
-use tracing::warn;
-
 use crate::daemon::Agent;
-use crate::rpc::client::SURVEY_TIME_MAX;
 use crate::rpc::types::MemberReport;
-use fyrd_core::serf::{Member, MemberStatus, PING_QUERY, QueryParams};
+use fyrd_core::serf::Member;
 use fyrd_core::time::Time;
-use fyrd_core::wire::ext::Request;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::QueryReply;
+use fyrd_runtime::survey::query_live_members;
 
 /// The maximum size of a report.
 const MAX_REPORT_BYTES: usize = 256;
-
-/// The maximum total size of the names in a query's node filter. With more, the query has no filter and goes
-/// to all members.
-const NODE_FILTER_MAX_BYTES: usize = 600;
 
 /// Parses a query response of `key=value` pairs into `report`. Unknown keys are ignored.
 pub fn parse_report(payload: &[u8], report: &mut MemberReport) {
@@ -66,7 +57,7 @@ pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> V
             parse_report(payload, report);
         }
     };
-    query_live_members(agent, members, on_reply).await;
+    query_live_members(&agent.0.driver, members, on_reply).await;
 
     let names: Vec<Arc<str>> = members.iter().map(|member| Arc::clone(&member.name)).collect();
     let since = move |node: &fyrd_core::node::Node| -> Vec<Option<Time>> {
@@ -92,80 +83,6 @@ pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> V
         }
     });
     reports.collect()
-}
-
-/// Queries the live members in this list for their reports. Calls `on_reply` with each report, and with
-/// `None` for each ack.
-pub(crate) async fn query_live_members(
-    agent: &Agent,
-    members: &[Arc<Member>],
-    on_reply: impl FnMut(&Arc<str>, Option<&[u8]>),
-) {
-    let is_here =
-        |member: &&Arc<Member>| matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving);
-    let here = members.iter().filter(is_here);
-    let asked: BTreeSet<Arc<str>> = here.map(|member| Arc::clone(&member.name)).collect();
-    // On timeout, keep the reports that have arrived so far.
-    let _ = timeout(SURVEY_TIME_MAX, query_members(agent, &asked, on_reply)).await;
-}
-
-/// Queries these members for their reports. Returns when all have responded, or when the query ends. The node
-/// repeats the query for unresponsive members, and ends it early if only members that run Serf remain.
-async fn query_members(
-    agent: &Agent,
-    asked: &BTreeSet<Arc<str>>,
-    mut on_reply: impl FnMut(&Arc<str>, Option<&[u8]>),
-) {
-    if asked.is_empty() {
-        return;
-    }
-
-    let filter_nodes = if fits_in_node_filter(asked) {
-        asked.iter().map(|name| name.to_string()).collect()
-    } else {
-        Vec::new()
-    };
-    let params = QueryParams {
-        name: PING_QUERY.to_owned(),
-        payload: Request::Report.encode(),
-        filter_nodes,
-        request_ack: true,
-        ..QueryParams::default()
-    };
-    let mut answers = match agent.send_query(params).await {
-        Ok(answers) => answers,
-        Err(reason) => {
-            warn!(target: "agent", "Failed to request reports from the members: {reason}");
-            return;
-        }
-    };
-
-    let mut pending = asked.clone();
-    while !pending.is_empty() {
-        let (from, payload) = match answers.recv().await {
-            Some(QueryReply::Ack { from }) => (from, None),
-            Some(QueryReply::Response { from, payload }) => (from, Some(payload)),
-            Some(QueryReply::Status(_)) => continue,
-            None => return,
-        };
-        let Some(name) = asked.get(from.as_str()) else {
-            continue;
-        };
-        on_reply(name, payload.as_deref());
-        if payload.is_some() {
-            pending.remove(name);
-        }
-    }
-}
-
-/// True if all these names fit into the node filter of a query.
-fn fits_in_node_filter(names: &BTreeSet<Arc<str>>) -> bool {
-    const OVERHEAD_PER_NAME: usize = 5;
-    names
-        .iter()
-        .map(|name| name.len() + OVERHEAD_PER_NAME)
-        .sum::<usize>()
-        <= NODE_FILTER_MAX_BYTES
 }
 
 #[cfg(test)]
@@ -228,15 +145,5 @@ mod tests {
         flood.resize(1 << 20, b'9');
         parse_report(&flood, &mut report);
         assert_eq!(report.version.len(), MAX_REPORT_BYTES - "version=".len());
-    }
-
-    #[test]
-    fn query_node_filter_fits_twenty_names_but_not_forty() {
-        let names = |count: usize| {
-            (0..count)
-                .map(|i| format!("web-{i:04}.example.com").into())
-                .collect()
-        };
-        assert!(fits_in_node_filter(&names(20)) && !fits_in_node_filter(&names(40)));
     }
 }

@@ -39,6 +39,7 @@ fn receive_key_query(host: &mut Host, op: KeyOp, number: u8, claim: Option<(u64,
     };
     SerfMessage::Query(query).encode(&mut message);
 
+    host.node.assume_joined();
     host.receive(&[Message::User(&message)]);
     while let Some(outgoing) = host.node.poll_outgoing() {
         if let Outgoing::Keys(effect) = outgoing {

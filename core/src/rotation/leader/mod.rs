@@ -158,6 +158,8 @@ pub(super) struct Leader {
     rejoin_deadlines: BTreeMap<Arc<str>, Time>,
     /// How long such a wait lasts.
     rejoin_wait: Duration,
+    /// True if members that stay off after that wait do not stop the rotation.
+    skips_left: bool,
     /// The version of the member list from which `peers` was last updated.
     members_version: Option<u64>,
     timeout: Duration,
@@ -186,11 +188,14 @@ impl Leader {
 
         let mut key = None;
         let mut rejoin_wait = Duration::ZERO;
+        let mut skips_left = true;
         let (kind, scope, tasks) = match plan {
             Plan::Ordinary {
                 skip,
                 rejoin_wait: wait,
+                skip_left,
             } => {
+                skips_left = skip_left;
                 rejoin_wait = wait;
                 (Kind::Ordinary, Scope::AllBut(skip), vec![Task::Survey])
             }
@@ -251,6 +256,7 @@ impl Leader {
             restarting_members: BTreeSet::new(),
             rejoin_deadlines: BTreeMap::new(),
             rejoin_wait,
+            skips_left,
             members_version: None,
             timeout,
             started_at: cx.now,
@@ -369,6 +375,10 @@ impl Leader {
             self.stop(cx, Cause::Rival(rival));
             return;
         }
+        if !self.members_at_risk(cx).is_empty() {
+            self.stop(cx, Cause::MembersLeft);
+            return;
+        }
         if self.all_have_confirmed() {
             self.reset_restarted_members(cx);
             self.retry_unsaved_installs(cx);
@@ -449,8 +459,12 @@ impl Leader {
     }
 
     fn stop(&mut self, cx: &mut Context<'_>, cause: Cause) {
-        let goes_back = self.can_roll_back() && matches!(cause, Cause::Timeout | Cause::Refused);
-        let mut doubts = self.unconfirmed_members();
+        let goes_back =
+            self.can_roll_back() && matches!(cause, Cause::Timeout | Cause::Refused | Cause::MembersLeft);
+        let mut doubts = match cause {
+            Cause::MembersLeft => self.members_at_risk(cx),
+            _ => self.unconfirmed_members(),
+        };
         if matches!(cause, Cause::Rival(_) | Cause::Cancelled | Cause::Superseded) {
             doubts.retain(|_, doubt| *doubt != Doubt::Silent);
         }

@@ -629,8 +629,8 @@ impl Leader {
         }
     }
 
-    /// Returns true if members must have saved the new key before the rotation continues, because the switch
-    /// would lock out one that restarts without it. Once members use the key, waiting no longer helps. An
+    /// Returns true if members must have saved their keyring before the rotation continues, because the switch or the
+    /// removal would lock out one that restarts without the last change. A switch that has begun is completed. An
     /// exclusive rotation accepts the risk, so that a full disk cannot protect a stolen host.
     fn must_wait_for_saved_key(&self) -> bool {
         let is_used = |key: &Key| {
@@ -638,9 +638,12 @@ impl Leader {
                 .primary_keys
                 .contains_key(&KeyText(key.to_text()))
         };
-        self.kind == Kind::Ordinary
-            && self.open_task_count == self.index_of(Task::Use)
-            && !self.key.as_ref().is_some_and(is_used)
+        match self.tasks[..self.open_task_count].last() {
+            _ if self.kind != Kind::Ordinary => false,
+            Some(Task::Install) => !self.key.as_ref().is_some_and(is_used),
+            Some(Task::Verify) => !self.old_keys.is_empty(),
+            _ => false,
+        }
     }
 
     /// Records why a member's request has failed, and decides whether to retry it or to reset the member.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::requests::PendingRequest;
 use super::{Kind, Leader, Task};
-use crate::rotation::{Context, Doubt, LEASE, Primary, REJOIN_WAIT, rejoin_wait_cutoff};
+use crate::rotation::{Context, Doubt, Doubts, LEASE, Primary, REJOIN_WAIT, rejoin_wait_cutoff};
 use crate::serf::MemberStatus;
 use crate::serf::keyring::KeyBytes;
 use crate::time::Time;
@@ -183,6 +183,25 @@ impl Leader {
     /// Returns true if the leader must keep renewing a member's lease.
     pub(super) fn needs_renewals(&self, peer: &Peer, is_own: bool) -> bool {
         !is_own && peer.confirmed_task_count > 0 && !self.has_confirmed_all(peer)
+    }
+
+    /// The left members whose rejoin wait is over, and that the rotation must not lock out. There are none once the
+    /// leader uses the new key: it switches last, so a member that has left since has that key.
+    pub(super) fn members_at_risk(&self, cx: &Context<'_>) -> Doubts {
+        let changes_primary =
+            matches!((&self.key, &*cx.ring), (Some(new), Some(ring)) if new != ring.primary());
+        let Scope::AllBut(skip) = &self.scope else {
+            return Doubts::new();
+        };
+        if self.skips_left || !changes_primary {
+            return Doubts::new();
+        }
+
+        cx.node
+            .left_without_exemption()
+            .filter(|name| !self.restarting_members.contains(*name) && !skip.contains(&***name))
+            .map(|name| (name.to_string(), Doubt::Absent(Some(MemberStatus::Left))))
+            .collect()
     }
 
     pub(super) fn has_confirmed(&self, peer: &Peer, task: Task) -> bool {

@@ -13,6 +13,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fyrd_keys::Fingerprint;
+
 pub use changes::MAX_OPEN_QUERIES;
 
 use super::Serf;
@@ -93,6 +95,14 @@ impl Serf {
         self.members.left_within(now, window)
     }
 
+    pub(crate) fn left_without_exemption(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.members.left_without_exemption(&self.cx)
+    }
+
+    pub(crate) fn handle_primary_key_change(&mut self, old: Fingerprint, new: Fingerprint) {
+        self.members.handle_primary_key_change(&mut self.cx, old, new);
+    }
+
     /// The rotation that has sent a pending key query, if any.
     pub(crate) fn rotation_lease_claim(&self, id: KeyringId) -> Option<Claim> {
         self.keys.pending_queries.get(&id.0)?.2.clone()
@@ -114,6 +124,11 @@ impl Serf {
     /// its snapshot rejects all earlier times.
     pub(crate) fn advance_query_clock(&mut self) {
         self.queries.clock.stamp();
+    }
+
+    #[cfg(test)]
+    pub(crate) fn assume_joined(&mut self) {
+        self.members.mark_push_pull_completed(&mut self.cx);
     }
 
     /// Ends a query of this node before its timeout.

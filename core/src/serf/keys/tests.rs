@@ -11,7 +11,7 @@ use crate::serf::{CommandId, PING_QUERY, QueryParams};
 use crate::swim::delegate::Delegate;
 use crate::wire::retry::{FLAG_STATUS, Retry};
 use crate::wire::{
-    FLAG_NO_BROADCAST, FLAG_STREAM_ANSWERS, KeyRequest, KeyResponse, Query, Relay, SerfMessage,
+    FLAG_NO_BROADCAST, FLAG_STREAM_ANSWERS, KeyRequest, KeyResponse, PushPullState, Query, Relay, SerfMessage,
 };
 
 const INSTALL: &str = "_serf_install-key";
@@ -99,6 +99,46 @@ fn a_retried_key_query_gets_the_cached_result() {
         receive_retry(&mut node, INSTALL);
         node.expect(&[expected; 2]);
         assert_eq!(node.length("open key queries"), 0);
+    }
+}
+
+fn peer_state(query_ltime: u64, names: &[&'static str]) -> PushPullState<'static> {
+    PushPullState {
+        query_ltime,
+        status_ltimes: names.iter().map(|name| (*name, 0)).collect(),
+        ..PushPullState::default()
+    }
+}
+
+#[test]
+fn a_key_change_from_before_the_join_is_obeyed_only_as_a_direct_retry() {
+    let mut node = cluster(&["a"]);
+    node.push_pull(peer_state(6, &["a"]));
+    node.take();
+    receive(&mut node, &key_query(INSTALL, FLAG_STATUS));
+    node.expect(&[]);
+
+    receive_retry(&mut node, INSTALL);
+    node.expect(&["keys: Install k1"]);
+}
+
+#[test]
+fn a_gossiped_key_change_is_ignored_until_the_first_push_pull() {
+    let mut node = TestNode::start(&Default::default(), |_| {});
+    node.take();
+    receive(&mut node, &key_query(INSTALL, FLAG_STATUS));
+    node.expect(&[]);
+}
+
+#[test]
+fn a_later_push_pull_does_not_hide_a_key_change_from_a_member() {
+    for state in [peer_state(5, &["a"]), peer_state(6, &["a", "me"])] {
+        let mut node = cluster(&["a"]);
+        node.push_pull(peer_state(1, &["a"]));
+        node.push_pull(state);
+        node.take();
+        receive(&mut node, &key_query(INSTALL, FLAG_STATUS));
+        node.expect(&["keys: Install k1", "gossip: query 5 _serf_install-key"]);
     }
 }
 

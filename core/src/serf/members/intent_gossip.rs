@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tracing::debug;
 
-use super::{MemberId, MemberList};
+use super::{Exemption, MemberId, MemberList};
 use crate::serf::Timer;
 use crate::serf::broadcasts::{USER_MESSAGE_TYPE, transmit_limit, user_message, wrap_encoded};
 use crate::serf::context::Context;
@@ -95,8 +95,13 @@ impl MemberList {
     /// member can receive it. `token` is then reported when its gossip has finished.
     pub fn announce_leave(&mut self, cx: &mut Context, node: &str, prune: bool, token: Token) -> bool {
         let ltime = self.clock.stamp();
-        let intent = LeaveIntent { ltime, node, prune };
-        self.end_rejoin_wait(node);
+        let forced = !cx.is_me(node);
+        let intent = LeaveIntent {
+            ltime,
+            node,
+            prune,
+            forced,
+        };
         self.handle_leave(cx, &intent);
         let is_heard = self.has_peers(cx);
         if is_heard {
@@ -113,19 +118,32 @@ impl MemberList {
         let intent = LeaveIntent {
             ltime: entry.status_ltime,
             node,
-            prune: false,
+            ..LeaveIntent::default()
         };
         Some(user_message(&SerfMessage::Leave(intent)))
     }
 
     /// Applies or refutes a leave intent. Returns true if the caller has to rebroadcast it.
     fn handle_leave(&mut self, cx: &mut Context, intent: &LeaveIntent<'_>) -> bool {
-        let LeaveIntent { ltime, node, prune } = *intent;
+        let LeaveIntent {
+            ltime,
+            node,
+            prune,
+            forced,
+        } = *intent;
         if !self.witness_intent(cx, ltime, node) {
             return false;
         }
+        let is_removal = forced || prune;
+        if is_removal {
+            self.list_removed_member(cx, node, ltime);
+        }
         let Some((id, entry)) = self.find(node) else {
-            return self.buffer_intent(cx, node, ltime, true);
+            let is_new = self.buffer_intent(cx, node, ltime, true);
+            if is_removal && is_new {
+                self.exempt(node, Exemption::Removed);
+            }
+            return is_new;
         };
 
         let stays = !cx.is_leaving && cx.is_me(node);
@@ -139,6 +157,11 @@ impl MemberList {
         // bound may equal the time of the prune that follows the leave.
         let erases = prune && is_tie && entry.is_gone();
         if ltime <= entry.status_ltime && !contradicts_join && !erases {
+            // The same holds for a `force-leave`.
+            if is_removal && is_tie && entry.status == MemberStatus::Left && !self.is_removed(node) {
+                self.exempt(node, Exemption::Removed);
+                self.request_snapshot_record(cx, id);
+            }
             return false;
         }
 
@@ -148,6 +171,9 @@ impl MemberList {
             return false;
         }
 
+        if is_removal {
+            self.exempt(node, Exemption::Removed);
+        }
         self.apply_leave_intent(cx, id, ltime);
         if prune {
             erase_once_gone(cx, self, id, ltime);
@@ -245,8 +271,13 @@ impl MemberList {
                 // Broadcast the prune again: many copies of the first broadcast went to the pruned members
                 // themselves.
                 let node = &*entry.facts.name;
-                let prune = true;
-                let message = user_message(&SerfMessage::Leave(LeaveIntent { ltime, node, prune }));
+                let intent = LeaveIntent {
+                    ltime,
+                    node,
+                    prune: true,
+                    forced: true,
+                };
+                let message = user_message(&SerfMessage::Leave(intent));
                 queue_intent(cx, node, IntentKind::Prune, message, None);
             }
             erase_once_gone(cx, self, id, ltime);
@@ -267,7 +298,7 @@ impl MemberList {
                 let intent = LeaveIntent {
                     ltime,
                     node,
-                    prune: false,
+                    ..LeaveIntent::default()
                 };
                 let message = user_message(&SerfMessage::Leave(intent));
                 // Also send it directly: peers do not rebroadcast a known intent, and it may not reach

@@ -1,7 +1,9 @@
 //! Applies join and leave intents to the status of members. An intent may arrive before the SWIM layer first
 //! reports its member, so the newest intent for each unknown name is buffered for a while.
 
-use super::{BufferedIntent, MAX_RECENT_INTENTS, MemberId, MemberList, to_secs};
+use std::sync::Arc;
+
+use super::{BufferedIntent, Exemption, MAX_RECENT_INTENTS, MemberId, MemberList, to_secs};
 use crate::serf::context::Context;
 use crate::serf::types::{MemberEventKind, MemberStatus};
 
@@ -17,7 +19,7 @@ impl MemberList {
 
         entry.status_ltime = ltime;
         // The intent refutes any `force-leave`, so the member's next leave may be a reboot.
-        self.forced_here.remove(name);
+        self.exemptions.remove(name);
         // The member has rejoined while this node was offline, so its stored join time no longer applies.
         if self
             .alive_in_last_run
@@ -49,6 +51,8 @@ impl MemberList {
             }
             MemberStatus::Failed => {
                 entry.status = MemberStatus::Left;
+                let name = Arc::clone(&entry.facts.name);
+                self.exempt(&name, Exemption::Failed);
                 self.log_and_emit_event(cx, MemberEventKind::Leave, id, " (forced)");
             }
             MemberStatus::Leaving | MemberStatus::Left => {}
@@ -92,6 +96,7 @@ impl MemberList {
 
     /// Buffers a push/pull's report that an unlisted node has completed its leave.
     pub fn buffer_completed_leave(&mut self, cx: &mut Context, name: &str, ltime: u64) {
+        self.note_leave_before_join(cx.now, name);
         self.buffer_intent(cx, name, ltime, true);
         let known = self.buffered_intents.get_mut(name);
         if let Some(known) = known.filter(|known| known.ltime == ltime) {

@@ -14,8 +14,10 @@
 //! | inherited failure | one that a peer has reported, of a member that this node does not list |
 //! | unconfirmed return | gone, then reported alive by peers; the join event waits until the member answers |
 //! | rejoin wait | the time for which a key change waits for a left member, which may be rebooting |
+//! | exempt | left, but no reason to refuse a change of the primary key |
 
 pub mod coordinate;
+mod exemptions;
 mod inherited;
 mod intent_gossip;
 mod intent_status;
@@ -46,6 +48,7 @@ use crate::time::Time;
 use crate::wire::near::{address_near, may_have_near_address};
 use crate::wire::{InstallId, decode_tags};
 use coordinate::Coordinates;
+use exemptions::Exemption;
 use inherited::InheritedFailures;
 use lost::LostMembers;
 pub(crate) use rejoin_wait::REJOIN_WAIT;
@@ -171,9 +174,12 @@ pub(super) struct MemberList {
     /// The failed and left members, each with the time at which it failed or left. This index avoids a scan
     /// of all members.
     gone_since: BTreeMap<MemberId, Time>,
-    /// The members for which `force-leave` has run on this node, until they rejoin or refute it. They get no
-    /// rejoin wait.
-    forced_here: BTreeSet<Arc<str>>,
+    /// The members that block no key change, until they rejoin or refute a `force-leave`.
+    exemptions: BTreeMap<Arc<str>, Exemption>,
+    /// The unlisted members that had left before this node joined, each with the time at which a peer reported it.
+    left_before_join: BTreeMap<Arc<str>, Time>,
+    /// True if the snapshot has supplied any member.
+    has_stored_members: bool,
     /// Failed or left members that peers report as alive again, but that have not answered this node yet.
     unconfirmed_returns: BTreeMap<MemberId, UnconfirmedReturn>,
     /// The start of this run.
@@ -210,7 +216,9 @@ impl MemberList {
             clock: LamportClock::from_time(0),
             must_announce_return: false,
             gone_since: BTreeMap::new(),
-            forced_here: BTreeSet::new(),
+            exemptions: BTreeMap::new(),
+            left_before_join: BTreeMap::new(),
+            has_stored_members: false,
             unconfirmed_returns: BTreeMap::new(),
             started_at: now,
             is_isolated: false,
@@ -377,7 +385,7 @@ impl MemberList {
     pub fn snapshot_record_of(&self, now: Time, name: &str) -> Option<MemberRecord> {
         let (_, entry) = self.find(name)?;
         Some(MemberRecord {
-            facts: Arc::clone(&entry.facts),
+            facts: self.facts_to_store(&entry.facts, entry.status),
             incarnation: 0,
             status: entry.status,
             status_ltime: entry.status_ltime,

@@ -1,13 +1,13 @@
 //! Decides which members may be rebooting, so that a key change has to wait for them
 //! (docs/internals/keyring.md#members-that-have-just-left).
 //!
-//! A gossiped leave intent does not say whether it comes from the member or from `force-leave`. A needless wait
-//! is better than a lock-out, so only a `force-leave` on this node, or a prune, ends the wait.
+//! Serf's leave intent does not say whether it comes from the member or from `force-leave`. A needless wait is
+//! better than a lock-out, so only a prune, or an intent that is marked as forced, ends the wait.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MemberList;
+use super::{Exemption, MemberList};
 use crate::serf::types::MemberStatus;
 use crate::time::Time;
 
@@ -31,7 +31,7 @@ impl MemberList {
             .chain(missing)
             .filter(move |&(_, status, since)| status == MemberStatus::Left && now.since(since) < window)
             .map(|(name, ..)| name)
-            .filter(|name| !self.forced_here.contains(*name));
+            .filter(|name| !self.is_removed(name));
 
         let returning = self
             .unconfirmed_returns
@@ -47,14 +47,7 @@ impl MemberList {
             && let Some(record) = self.alive_in_last_run.get(name)
             && self.presumed_status(record).1 <= ltime
         {
-            self.end_rejoin_wait(name);
-        }
-    }
-
-    /// Records a `force-leave` on this node. An unknown name is ignored, because nothing would remove it again.
-    pub(super) fn end_rejoin_wait(&mut self, name: &str) {
-        if self.table.find(name).is_some() || self.was_alive_in_last_run(name) {
-            self.forced_here.insert(name.into());
+            self.exempt(name, Exemption::Removed);
         }
     }
 }

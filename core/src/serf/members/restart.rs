@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tracing::warn;
 
-use super::{MemberEntry, MemberId, MemberList};
+use super::{Exemption, MemberEntry, MemberId, MemberList};
 use crate::bounds::MAX_MEMBERS;
 use crate::serf::SwimRequest;
 use crate::serf::Timer;
@@ -29,6 +29,7 @@ impl MemberList {
             ..
         } = member;
 
+        self.has_stored_members = true;
         let is_known = cx.is_me(&facts.name) || self.table.find(&facts.name).is_some();
         if is_known
             || self.reaped_to_redial.restore(member)
@@ -45,7 +46,8 @@ impl MemberList {
             self.alive_in_last_run
                 .insert(Arc::clone(&facts.name), member.clone());
         } else if self.table.len() < MAX_MEMBERS {
-            self.insert_gone(facts, *status, *status_ltime, (*since).min(cx.now));
+            let facts = self.restore_exemption(member);
+            self.insert_gone(&facts, *status, *status_ltime, (*since).min(cx.now));
         } else {
             let name = &facts.name;
             warn!(target: "serf", "The member list is full ({MAX_MEMBERS} members); dropping {name}, which has \
@@ -111,20 +113,43 @@ impl MemberList {
     /// as if this node had been online, and the dialer then tries to reach the failed ones.
     pub fn expire_missing_members(&mut self, cx: &mut Context) {
         for record in std::mem::take(&mut self.alive_in_last_run).into_values() {
-            let facts = &record.facts;
-            if self.table.find(&facts.name).is_some() || self.table.len() >= MAX_MEMBERS {
-                continue;
-            }
-            let (status, status_ltime) = self.presumed_status(&record);
-            let kind = match status {
-                MemberStatus::Left => MemberEventKind::Leave,
-                _ => MemberEventKind::Failed,
-            };
-            let since = self.inherited_failures.take(&facts.name).unwrap_or(cx.now);
-            let id = self.insert_gone(facts, status, status_ltime, since);
-            self.request_snapshot_record(cx, id);
-            self.log_and_emit_event(cx, kind, id, " (while this node was offline)");
+            self.list_missing_member(cx, &record, self.presumed_status(&record));
         }
+    }
+
+    /// Lists a missing member as left, because an operator has removed it at `ltime`. The snapshot would otherwise keep
+    /// it as alive, and the next run would list it as failed.
+    pub(super) fn list_removed_member(&mut self, cx: &mut Context, name: &str, ltime: u64) {
+        if let Some(record) = self.alive_in_last_run.get(name).cloned()
+            && self.presumed_status(&record).1 <= ltime
+        {
+            self.list_missing_member(cx, &record, (MemberStatus::Left, record.status_ltime));
+        }
+    }
+
+    fn list_missing_member(
+        &mut self,
+        cx: &mut Context,
+        record: &MemberRecord,
+        (status, status_ltime): (MemberStatus, u64),
+    ) {
+        let facts = &record.facts;
+        if self.table.find(&facts.name).is_some() || self.table.len() >= MAX_MEMBERS {
+            return;
+        }
+
+        let kind = match status {
+            MemberStatus::Left => MemberEventKind::Leave,
+            _ => MemberEventKind::Failed,
+        };
+        let has_tombstone = self.inherited_failures.tombstone_ltime(&facts.name).is_some();
+        let since = self.inherited_failures.take(&facts.name).unwrap_or(cx.now);
+        let id = self.insert_gone(facts, status, status_ltime, since);
+        if has_tombstone && status == MemberStatus::Left {
+            self.exempt(&facts.name, Exemption::Failed);
+        }
+        self.request_snapshot_record(cx, id);
+        self.log_and_emit_event(cx, kind, id, " (while this node was offline)");
     }
 
     /// The members of the last run that have not reappeared, with the status that

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tracing::{debug, info};
 
-use super::{MemberEntry, MemberList, to_secs};
+use super::{Exemption, MemberEntry, MemberList, to_secs};
 use crate::serf::context::Context;
 use crate::serf::tags;
 use crate::serf::types::{MemberEventKind, MemberStatus};
@@ -74,6 +74,7 @@ impl MemberList {
                 joined_at_secs,
             };
             self.reaped_to_redial.forget(&facts.name);
+            self.left_before_join.remove(&facts.name);
             self.inherited_failures.take(&facts.name);
             self.make_room(cx);
             self.table.insert(entry)
@@ -83,7 +84,7 @@ impl MemberList {
         if must_answer {
             debug!(target: "serf", "{} is reported alive; waiting for it to answer", facts.name);
         } else {
-            self.forced_here.remove(&facts.name);
+            self.exemptions.remove(&facts.name);
             self.log_and_emit_event(cx, MemberEventKind::Join, id, "");
         }
         must_answer
@@ -103,7 +104,7 @@ impl MemberList {
         let id = self.table.find(&facts.name);
         if let Some(id) = id.filter(|id| self.unconfirmed_returns.remove(id).is_some()) {
             self.changes_outside_table += 1;
-            self.forced_here.remove(&facts.name);
+            self.exemptions.remove(&facts.name);
             self.log_and_emit_event(cx, MemberEventKind::Join, id, "");
         }
     }
@@ -159,7 +160,9 @@ impl MemberList {
         if !entry.is_gone() {
             self.gone_since.insert(id, gone_since);
         }
-        entry.status = status;
+        if std::mem::replace(&mut entry.status, status) == Failed {
+            self.exempt(&facts.name, Exemption::Failed);
+        }
         if !self.is_isolated {
             self.changes_without_event += u64::from(self.failed_in_isolation.remove(&id));
         } else if kind == Some(MemberEventKind::Failed) {

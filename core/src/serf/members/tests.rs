@@ -1,5 +1,6 @@
 //! Scenario tests of the member list, driven through the whole Serf layer.
 
+mod exemptions;
 mod failures;
 mod intents;
 mod rejoin_wait;

@@ -56,6 +56,10 @@ pub(super) struct Queries {
     pub clock: LamportClock,
     /// Queries before this Lamport time are ignored.
     floor: u64,
+    /// Gossiped key changes before this Lamport time began before this node joined.
+    key_change_floor: u64,
+    /// True once a push/pull with another member has set `key_change_floor`.
+    has_joined: bool,
     /// A ring buffer of the IDs of handled queries, for duplicate detection. Lamport time `t` has the slot
     /// `t` modulo the length.
     seen: Vec<(u64, Vec<u32>)>,
@@ -74,6 +78,8 @@ impl Queries {
         let mut queries = Queries {
             clock: LamportClock::from_time(persisted.marks.query),
             floor: persisted.marks.query_floor,
+            key_change_floor: 0,
+            has_joined: false,
             seen: vec![(0, Vec::new()); cx.config.profile.serf.query_buffer.max(1)],
             open: OpenQueries::default(),
             clock_sync: ClockSync::new(persisted.marks.query),
@@ -97,6 +103,29 @@ impl Queries {
 
     pub fn floor(&self) -> u64 {
         self.floor
+    }
+
+    /// Records the query clock in a push/pull, if this node joins its cluster with it. `is_stranger` is true if the
+    /// peer does not know this node.
+    pub fn record_peer_clock(&mut self, members: &MemberList, clock: u64, is_stranger: bool) {
+        if !self.has_joined || is_stranger {
+            self.key_change_floor = self.key_change_floor.max(clock);
+            self.has_joined |= members.is_in_cluster();
+        }
+    }
+
+    /// Returns true for a key change from before this node joined. Gossip repeats it for seconds after it has ended, and
+    /// in any order with later changes, so it could bring a retired key back.
+    fn is_earlier_key_change(&self, cx: &Context, members: &MemberList, query: &Query<'_>) -> bool {
+        let op = query
+            .name
+            .strip_prefix(INTERNAL_PREFIX)
+            .and_then(KeyOp::from_query_name);
+        let is_earlier = query.ltime < self.key_change_floor || !members.has_completed_push_pull();
+        op.is_some_and(|op| op != KeyOp::List)
+            && is_earlier
+            && !cx.is_me(query.source_node)
+            && cx.is_repair_enabled()
     }
 
     /// Handles a query, which was decoded from `bytes`. Returns true if the caller has to rebroadcast it.
@@ -135,6 +164,10 @@ impl Queries {
         }
         if !is_direct {
             self.clock_sync.observe_gossiped(ltime);
+            // The query is not remembered, so a retry still applies: its sender is waiting for this node.
+            if self.is_earlier_key_change(cx, members, query) {
+                return false;
+            }
         }
 
         let may_have_run = retry.is_some_and(|retry| self.may_have_run_before_start(cx, name, &retry));

@@ -10,6 +10,7 @@
 //! A step of a rotation that excludes a host is always applied, and its write is retried, so that a full disk
 //! cannot keep a stolen host in the cluster.
 
+mod retired;
 mod unused;
 
 use std::io::Write;
@@ -28,6 +29,7 @@ use crate::blocking;
 use crate::go;
 use crate::members::report::KeysAtRestart;
 use crate::problem::Problem;
+use retired::RetiredKeys;
 use unused::Unused;
 
 /// How long a key change waits for the stored keyring to be written.
@@ -78,6 +80,8 @@ struct Shared {
     /// Reads the key from the configuration as it is now, which the next start would use.
     read_configured: OnceLock<Box<dyn Fn() -> Option<Key> + Send + Sync>>,
     state: Mutex<State>,
+    /// `None` without a keyring file. Only disk jobs lock it.
+    retired: Option<Mutex<RetiredKeys>>,
     /// Held during all disk access, so that a hanging disk blocks at most one thread.
     disk_lock: Arc<tokio::sync::Mutex<()>>,
     /// Wakes [`KeyStore::maintain`] after a key change.
@@ -185,7 +189,9 @@ impl KeyStore {
             warn!(target: "agent", "{warning}");
         }
 
+        let retired = file.as_deref().zip(ring.clone());
         Ok(KeyStore(Arc::new(Shared {
+            retired: retired.map(|(file, ring)| Mutex::new(RetiredKeys::open(file, ring))),
             keyring_file: file,
             primary_at_start: state.keys.first().copied(),
             stored,
@@ -254,6 +260,10 @@ impl KeyStore {
                 if let Some(reason) = &write_error {
                     warn!(target: "agent", "{}", unsaved_warning(path.display(), reason));
                     shared.changed.notify_one();
+                }
+
+                if let Some(mut retired) = shared.retired() {
+                    retired.record_change(&new);
                 }
 
                 let mut state = shared.state();
@@ -335,10 +345,11 @@ impl KeyStore {
         self.0.read_configured.get_or_init(|| Box::new(read));
     }
 
-    /// Like [`KeyStore::status`], but also reads the configured key again.
+    /// Like [`KeyStore::status`], but also reads the configured key again, and repairs a keyring file that was reset.
     pub async fn reload(&self) -> KeyStoreStatus {
         let read = self.run_blocking(|shared| {
             shared.reread_configured_key();
+            shared.undo_reset_of_file();
             shared.verify_file();
         });
         let _ = timeout(STORE_TIMEOUT, read).await;
@@ -410,14 +421,15 @@ impl KeyStore {
         }
     }
 
-    /// Retries a failed write once at shutdown, and logs a warning if the keys remain unsaved.
+    /// Makes sure at shutdown that the files have the keys in use, and logs a warning if they remain unsaved.
     pub(in crate::driver) async fn finish(&self) {
-        if !self.is_unsaved() {
+        if !self.can_save() {
             return;
         }
 
         let stored = self.run_blocking(|shared| {
             shared.retry_file_write();
+            shared.undo_reset_of_file();
             shared.repair_stored_keyring();
         });
         // The job records its result in `write_error`.
@@ -450,6 +462,15 @@ impl KeyStore {
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn retired(&self) -> Option<MutexGuard<'_, RetiredKeys>> {
+        Some(
+            self.retired
+                .as_ref()?
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        )
     }
 
     /// Writes `new` as the stored keyring. On failure, tries to restore `old` and returns the error.
@@ -540,11 +561,35 @@ impl Shared {
         }
     }
 
+    /// The keyring file, unless it is a pipe, as in `-keyring-file=<(...)`, which cannot be read twice.
+    fn readable_file(&self) -> Option<&Path> {
+        self.keyring_file
+            .as_deref()
+            .filter(|path| path.is_file() || !path.exists())
+    }
+
+    /// Rewrites the keyring file if another program has put a retired primary key back, which would lock this host out.
+    fn undo_reset_of_file(&self) {
+        if let Some(path) = self.readable_file()
+            && let Ok(found) = file::load(path)
+            && let Some(ring) = self.retired().and_then(|retired| retired.replacement_for(&found))
+        {
+            let outcome = match file::save(path, &ring) {
+                Ok(()) => "has been rewritten with the keys in use".to_owned(),
+                Err(error) => format!("cannot be rewritten: {error}"),
+            };
+            warn!(
+                target: "agent",
+                "The keyring file {} was reset to the retired key {}, and {outcome}. Stop the program that overwrites it",
+                path.display(),
+                found.primary().fingerprint()
+            );
+        }
+    }
+
     /// Records whether the keyring file still contains the keys in use.
     fn verify_file(&self) {
-        // A pipe, as in `-keyring-file=<(...)`, cannot be read twice.
-        let is_pipe = |path: &Path| path.exists() && !path.is_file();
-        let Some(path) = self.keyring_file.as_deref().filter(|path| !is_pipe(path)) else {
+        let Some(path) = self.readable_file() else {
             return;
         };
 

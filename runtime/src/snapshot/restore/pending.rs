@@ -2,6 +2,7 @@
 //! and the record of a leave is erased (docs/internals/storage.md#when-the-snapshot-is-opened).
 
 use std::fs::File;
+use std::path::Path;
 
 use super::last_run::{Restored, has_live_members};
 use super::{former_names, other_runs};
@@ -103,6 +104,12 @@ impl Preview {
             Preview::of_log(config)
         };
         preview.unwrap_or_default()
+    }
+
+    /// True if the last run in the log of this snapshot sent encrypted messages, under whichever name.
+    pub fn has_encrypted(path: &Path) -> bool {
+        let image = log::read(path).ok().and_then(|log| log.image);
+        image.is_some_and(|image| image.checkpoint.has_encrypted())
     }
 
     fn of_serf_file(config: &SnapshotConfig) -> Option<Preview> {

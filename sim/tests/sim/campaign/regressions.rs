@@ -74,6 +74,7 @@ fn forge_leave(world: &mut World, subject: HostId, to: HostId) {
         ltime: world.node(subject).stats().member_time,
         node: world.host(subject).name(),
         prune: false,
+        forced: false,
     };
     let mut intent = Vec::new();
     let mut plain = Vec::new();

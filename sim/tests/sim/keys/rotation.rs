@@ -39,14 +39,16 @@ fn plan_skipping(name: &str) -> Plan {
     Plan::Ordinary {
         skip: [name.to_owned()].into(),
         rejoin_wait: REJOIN_WAIT,
+        skip_left: true,
     }
 }
 
-/// Rotates to key 1 as `fyrd keys rotate -timeout` does, where the flag also sets the rejoin wait.
+/// Rotates to key 1 as `fyrd keys rotate -skip-left -timeout` does, where the timeout also sets the rejoin wait.
 fn rotate_with_timeout(world: &mut World, leader: HostId, timeout: Duration) {
     let plan = Plan::Ordinary {
         skip: BTreeSet::new(),
         rejoin_wait: timeout,
+        skip_left: true,
     };
     world.rotate(leader, plan, key(1), |run| run.timeout = timeout);
 }
@@ -407,7 +409,7 @@ fn a_rotation_goes_on_when_the_new_key_is_stored_within_the_timeout() {
 }
 
 #[test]
-fn an_unsaved_keyring_stops_neither_an_exclusive_rotation_nor_one_past_the_install_stage() {
+fn an_unsaved_switch_stops_only_an_ordinary_rotation() {
     let (mut world, hosts) = with_failing_snapshots(&[2]);
     // The leader learns of the failed disk from a lease renewal, while it waits for this slow host.
     world.host_mut(hosts[1]).keys.save_time = Duration::from_secs(7);
@@ -424,10 +426,9 @@ fn an_unsaved_keyring_stops_neither_an_exclusive_rotation_nor_one_past_the_insta
     rotate(&mut world, hosts[0], 1);
     run_to_stage(&mut world, hosts[0], Stage::Use);
     world.set_disk(hosts[2], Disk::Fails);
-    assert!(matches!(
-        await_outcome(&mut world, hosts[0]),
-        Progress::Done { .. }
-    ));
+    await_outcome(&mut world, hosts[0]);
+    assert_eq!(last_rotation(&world, hosts[0]).cause(), Some(&Cause::Timeout));
+    assert_keyrings(&world, &hosts, &[0, 1]);
 }
 
 #[test]
@@ -546,8 +547,8 @@ fn a_failed_member_that_returns_does_not_count_as_restarting() {
 
 #[test]
 fn the_wait_for_a_member_that_has_left_is_limited() {
-    // The seconds since the leave, whether the leader forces the leave after 5 s, and the duration.
-    for (age, is_forced, seconds) in [(0, false, 119), (60, false, 59), (0, true, 5), (121, false, 0)] {
+    // The seconds since the leave, whether another host forces the leave after 5 s, and the duration.
+    for (age, is_forced, seconds) in [(0, false, 118), (60, false, 58), (0, true, 5), (121, false, 0)] {
         let (mut world, hosts) = cluster(13, 4);
         leave(&mut world, hosts[3]);
         world.run_for(Duration::from_secs(age));
@@ -557,11 +558,12 @@ fn the_wait_for_a_member_that_has_left_is_limited() {
             world.run_for(Duration::from_secs(5));
             let name = "n3".to_owned();
             let prune = false;
-            world.command(hosts[0], Command::ForceLeave { name, prune });
+            world.command(hosts[1], Command::ForceLeave { name, prune });
         }
 
-        let end = await_outcome(&mut world, hosts[0]);
-        assert!(matches!(end, Progress::Done { members: 3, .. }), "{end:?}");
+        await_outcome(&mut world, hosts[0]);
+        let cause = (!is_forced).then_some(&Cause::MembersLeft);
+        assert_eq!(last_rotation(&world, hosts[0]).cause(), cause);
         let took = world.now().since(start).as_secs();
         assert!(
             (seconds..seconds + 3).contains(&took),

@@ -192,6 +192,7 @@ fn a_prune_with_the_inferred_lamport_time_of_a_leave_is_applied() {
         ltime: 41,
         node: "n4",
         prune: true,
+        forced: false,
     };
     world.forge(attacker_addr(), hosts[1], encode_serf(&SerfMessage::Leave(prune)));
 
@@ -253,6 +254,7 @@ fn a_huge_forged_lamport_time_does_not_block_later_messages() {
             ltime,
             node: "n2",
             prune: true,
+            forced: false,
         };
         let join = JoinIntent { ltime, node: "n2" };
 

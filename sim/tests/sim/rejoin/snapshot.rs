@@ -286,6 +286,7 @@ fn a_restarted_node_ignores_a_stale_leave_intent() {
             ltime: 4,
             node: "n2",
             prune: false,
+            forced: false,
         };
         fyrd_core::wire::SerfMessage::Leave(intent).encode(&mut plain);
         plain

@@ -38,6 +38,7 @@ struct Host {
     /// It has returned while a command had to wait for it.
     is_awaited: bool,
     is_failed: bool,
+    is_removed: bool,
     is_warned: bool,
     must_recover: bool,
 }
@@ -93,6 +94,7 @@ impl Keys {
 
     pub fn force_leave(&mut self, host: usize) {
         self.hosts[host].left = None;
+        self.hosts[host].is_removed = true;
     }
 
     /// The leader of the next command lists this host as failed.
@@ -142,14 +144,16 @@ impl Keys {
         });
     }
 
-    /// `named` are the hosts that the command has warned about.
+    /// `named` are the hosts that the command has warned about. If it has succeeded, that excuses the lock-out of a host
+    /// only if the operator has removed it, or has skipped it with `-offline`.
     pub fn end_command(&mut self, has_succeeded: bool, named: &[usize], now: Instant) {
         let command = self.commands.last_mut().expect("a command");
         command.ended = Some(now);
         command.has_failed = !has_succeeded;
         for (number, host) in self.hosts.iter_mut().enumerate() {
-            host.is_warned |= named.contains(&number);
             host.must_recover |= host.is_failed && has_succeeded && command.step == KeyStep::RotateOffline;
+            host.is_warned |=
+                named.contains(&number) && (!has_succeeded || host.is_removed || host.must_recover);
         }
     }
 
@@ -218,7 +222,10 @@ impl Keys {
         } else if state.is_awaited {
             (Violation::RestartNotAwaited, "a restart has locked it out")
         } else {
-            (Violation::SilentLockout, "no command has named it")
+            (
+                Violation::SilentLockout,
+                "no command has failed for it, and it was neither removed nor skipped",
+            )
         };
         Some(Finding::new(violation, host, detail.to_owned()))
     }
@@ -284,15 +291,19 @@ mod tests {
     }
 
     #[test]
-    fn the_model_allows_a_lockout_only_with_a_warning_a_long_absence_and_a_logged_cause() {
-        for (named, seconds, expected) in [
-            (&[1][..], 60, None),
-            (&[], 60, Some(Violation::SilentLockout)),
-            (&[1], 5, Some(Violation::RestartNotAwaited)),
+    fn the_model_allows_a_lockout_only_with_a_removal_a_warning_and_a_logged_cause() {
+        for (named, is_removed, seconds, expected) in [
+            (&[1][..], true, 60, None),
+            (&[1], false, 60, Some(Violation::SilentLockout)),
+            (&[], true, 60, Some(Violation::SilentLockout)),
+            (&[1], false, 5, Some(Violation::RestartNotAwaited)),
         ] {
             let mut model = settled();
             let now = Instant::now();
             model.stop(1, true, now);
+            if is_removed {
+                model.force_leave(1);
+            }
             model.begin_command(0, KeyStep::Rotate, now);
             model.end_command(true, named, now + Duration::from_secs(1));
             model.start(1, now + Duration::from_secs(seconds));

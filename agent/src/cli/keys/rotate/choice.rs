@@ -29,6 +29,8 @@ pub struct Options {
     pub timeout: Option<Duration>,
     /// The value of `-offline`: how long failed members may still fetch the new key when they return.
     pub offline: Option<Duration>,
+    /// Goes on without the members that have left and stay off.
+    pub skip_left: bool,
 }
 
 impl Options {
@@ -46,6 +48,7 @@ impl Options {
             print_key: flags.is_set("print"),
             timeout: progress::explicit_timeout(flags),
             offline: offline::duration_from_flags(flags)?,
+            skip_left: flags.is_set("skip-left"),
         })
     }
 
@@ -167,6 +170,7 @@ pub mod tests {
             cipher: None,
             print_key: false,
             offline: None,
+            skip_left: false,
             timeout: None,
         }
     }

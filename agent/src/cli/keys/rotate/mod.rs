@@ -11,8 +11,7 @@ mod recipients;
 pub(super) mod withdraw;
 pub(super) mod without;
 
-use std::collections::BTreeSet;
-
+use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_keys::Key;
 
 use super::progress::{self, send_and_print_progress};
@@ -97,6 +96,7 @@ async fn rotate_through_agent(
         members: offline.failed.iter().cloned().collect(),
         timeout: progress::saturating_nanos(options.step_timeout()),
         rejoin_wait: options.rejoin_wait().map_or(0, progress::saturating_nanos),
+        skip_left: options.skip_left,
         ..RotateRequest::default()
     };
     let surveyed = send_and_print_progress(terminal, client, start, Some(&mut notice), |_| None).await?;
@@ -106,9 +106,7 @@ async fn rotate_through_agent(
         fail_if_rotation_unfinished(client, &survey, options).await?;
     }
 
-    let mut reported_left_members = BTreeSet::new();
-    let choice =
-        choose_and_announce_keys(terminal, client, &survey, options, &mut reported_left_members).await?;
+    let choice = choose_and_announce_keys(terminal, client, &survey, options).await?;
     if options.offline.is_none() {
         offline::warn_if_offline_hosts_await_key(terminal, client).await;
     }
@@ -149,7 +147,7 @@ async fn rotate_through_agent(
     let done = send_and_print_progress(terminal, client, finish, Some(&mut notice), title).await?;
     let removed = removed_key_count(&choice, &done).unwrap_or(0);
     *resume_command = Some(outcome::resume_command(&choice, options, removed));
-    lockout_warnings::warn_of_left_members(terminal, client, &mut reported_left_members).await;
+    lockout_warnings::warn_of_left_members(terminal, client).await;
     let done = expect_event(RotateEvent::Done, done, Some(&choice), options)?;
 
     outcome::print_success(terminal, done.members, &choice.new, options.print_key);
@@ -182,14 +180,12 @@ async fn fail_if_rotation_unfinished(
     Err(RotationError::Other(problem.into()))
 }
 
-/// Chooses the new and old keys, and prints them. Warns about the members that have left, and adds their
-/// names to `reported_left_members`.
+/// Chooses the new and old keys, and prints them.
 async fn choose_and_announce_keys(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     survey: &Survey,
     options: &Options,
-    reported_left_members: &mut BTreeSet<String>,
 ) -> Result<RotationKeys, RotationError> {
     if survey.is_truncated {
         let problem = "members have too many keys to list; remove some first";
@@ -197,7 +193,16 @@ async fn choose_and_announce_keys(
     }
 
     let choice = choice::choose_keys(survey, options).map_err(RotationError::Other)?;
-    lockout_warnings::warn_of_left_members(terminal, client, reported_left_members).await;
+    if options.new.is_some()
+        && survey.holder_count(&choice.new) == 0
+        && agent_state::is_locked_out(client).await
+    {
+        let problem = format!(
+            "other members refuse this host's key, so the command could send the key to a host that was excluded. \
+             {OTHER_KEY_ADVICE}. If this host has the current key, first run 'fyrd keys install -force' with the new one"
+        );
+        return Err(RotationError::Other(problem.into()));
+    }
 
     let old = match choice.old.iter().map(display_name).collect::<Vec<_>>() {
         names if names.is_empty() => "no other key".to_owned(),
@@ -233,7 +238,12 @@ fn expect_event(
     let state = match (choice, response.primary) {
         _ if response.superseded => progress::ABANDONED_ADVICE.to_owned(),
         (None, _) => outcome::NOTHING_CHANGED.to_owned(),
-        (Some(choice), _) if is_unsaved => outcome::describe_unsaved_key(choice),
+        _ if response.stage == RotationStage::Survey && !response.left.is_empty() => {
+            outcome::NOTHING_CHANGED.to_owned()
+        }
+        (Some(choice), RotationPrimary::Unchanged | RotationPrimary::Restored) if is_unsaved => {
+            outcome::describe_unsaved_key(choice)
+        }
         (Some(choice), RotationPrimary::Unchanged) => {
             outcome::describe_unused_key(&choice.new, response.holders, response.members)
         }
@@ -245,6 +255,18 @@ fn expect_event(
             outcome::describe_interrupted_switch(choice, primary == RotationPrimary::Restored)
         }
     };
+
+    let rows = response
+        .doubts
+        .iter()
+        .map(|(name, why)| format!("in doubt: |{name}|{why}"))
+        .collect();
+    if !response.left.is_empty() {
+        return Err(RotationError::MembersLeft {
+            rows,
+            cluster_state: state,
+        });
+    }
 
     let what = match response.stage {
         _ if is_unsaved => "not every member has stored the new key",
@@ -276,12 +298,8 @@ fn expect_event(
         }
     };
 
-    let rows = response
-        .doubts
-        .iter()
-        .map(|(name, why)| format!("in doubt: |{name}|{why}"));
     Err(RotationError::Unconfirmed {
-        rows: rows.collect(),
+        rows,
         is_refused: response.cause == StopCause::Refused || is_unsaved,
         has_silent_member: !response.silent.is_empty(),
         problem: what,

@@ -6,6 +6,7 @@ use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
 use super::{Options, RotationKeys};
+use crate::cli::keys::messages::LEFT_MEMBERS_ERROR;
 use crate::cli::keys::progress::PING_ADVICE;
 use crate::cli::keys::survey::display_name;
 use crate::cli::output::table;
@@ -28,6 +29,11 @@ pub(super) enum RotationError {
         has_silent_member: bool,
         problem: String,
         /// Describes which keys the members now have and use.
+        cluster_state: String,
+    },
+    /// Members have left and stay off.
+    MembersLeft {
+        rows: Vec<String>,
         cluster_state: String,
     },
     /// An RPC request to the agent has failed.
@@ -76,6 +82,16 @@ impl RotationError {
             }
             RotationError::Other(problem) => Failure::Error(problem.about("\nError rotating keys")),
             RotationError::Client(error) => Failure::error(format!("\nError rotating keys: {error}")),
+            RotationError::MembersLeft { rows, cluster_state } => {
+                terminal.line(table::columns(&rows));
+                Failure::error(format!(
+                    "\nError rotating keys: {LEFT_MEMBERS_ERROR}\n\
+                     {cluster_state}\n\
+                     Start these members, or remove them ('{} force-leave NAME'), then {resume}. To go on without \
+                     them, add -skip-left.",
+                    terminal.program()
+                ))
+            }
             RotationError::Unconfirmed {
                 rows,
                 is_refused: refused,
@@ -147,6 +163,9 @@ pub(super) fn repeated_flags(options: &Options) -> String {
     if let Some(timeout) = options.timeout {
         flags += &format!(" -timeout={}s", timeout.as_secs_f64());
     }
+    if options.skip_left {
+        flags += " -skip-left";
+    }
     if options.print_key {
         flags += " -print";
     }
@@ -183,10 +202,10 @@ pub(super) fn describe_unused_key(new: &Key, holders: impl Display, members: imp
 
 /// Describes the cluster after a rotation has stopped because members cannot write the new key to disk.
 pub(super) fn describe_unsaved_key(choice: &RotationKeys) -> String {
-    let removal = |old: &Key| format!(" and 'keys remove {}'", old.fingerprint());
+    let removal = |old: &Key| format!(" and 'keys remove -force {}'", old.fingerprint());
     format!(
         "{} is installed but is not in use, so all members can still communicate. To go on although a restart would \
-         lock these members out, run 'keys use {}'{}.",
+         lock these members out, run 'keys use -force {}'{}.",
         display_name(&choice.new),
         choice.new.fingerprint(),
         choice.old.iter().map(removal).collect::<String>()

@@ -10,6 +10,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
 
+use chrono::{NaiveDate, NaiveTime, Offset, TimeZone};
+
 use crate::cli::flags::Flags;
 use crate::cli::keys::hosts::{default_since, describe_confirmation};
 use crate::cli::keys::names::join_names;
@@ -37,7 +39,7 @@ pub(super) struct RecipientSelection {
     pub without: BTreeSet<String>,
     /// The hosts named by `-trust`, which get the key even if their host key was first seen after the theft.
     trusted: BTreeSet<String>,
-    /// The day of the theft. Hosts whose keys were learned on this day or later do not get the new key.
+    /// The day of the theft, in UTC. Hosts whose keys were learned on this day or later do not get the new key.
     theft_date: String,
 }
 
@@ -58,8 +60,8 @@ impl RecipientSelection {
 
         let since = match flags.string("since") {
             Some(day) => day
-                .parse::<chrono::NaiveDate>()
-                .map(|day| day.to_string())
+                .parse::<NaiveDate>()
+                .map(|day| first_utc_day(day, &chrono::Local).to_string())
                 .map_err(|_| {
                     Failure::error(format!(
                         "Error: -since={day} is not a date such as {}",
@@ -83,6 +85,13 @@ impl RecipientSelection {
             trusted: self.trusted.clone(),
         }
     }
+}
+
+/// The day in UTC on which a local day begins. Agents record only the UTC day on which they learn a host key.
+fn first_utc_day(day: NaiveDate, zone: &impl TimeZone) -> NaiveDate {
+    let midnight = day.and_time(NaiveTime::MIN);
+    let offset = zone.offset_from_utc_datetime(&midnight).fix();
+    midnight.checked_sub_offset(offset).map_or(day, |utc| utc.date())
 }
 
 /// The hosts that get the new key, and those that do not.
@@ -581,6 +590,17 @@ mod tests {
             let row = format!("loses its relay: guest is a guest of lost, and {consequence}");
             assert!(rows.iter().any(|found| found.starts_with(&row)), "{rows:?}");
             members.push(tagged_member("second", GATEWAY, 2));
+        }
+    }
+
+    #[test]
+    fn the_day_of_the_theft_begins_at_local_midnight() {
+        for (hours, expected) in [(9, "2026-02-28"), (0, "2026-03-01"), (-8, "2026-03-01")] {
+            let zone = chrono::FixedOffset::east_opt(hours * 3600).unwrap();
+            assert_eq!(
+                first_utc_day("2026-03-01".parse().unwrap(), &zone).to_string(),
+                expected
+            );
         }
     }
 

@@ -23,8 +23,6 @@ pub struct MockAgent {
     pub stats: StatsResponse,
     /// The response to every key operation: list, install, use and remove.
     pub keys: KeyResponse,
-    /// Replaces `keys` at the first install, use or remove.
-    pub keys_at_change: Option<KeyResponse>,
     pub hosts: HostsResponse,
     /// The response to the read-only `rotate` requests, `Grants` and `Inspect`.
     pub rotation_state: RotateResponse,
@@ -189,9 +187,6 @@ impl MockAgent {
             Request::ListKeys | Request::InstallKey(_) | Request::UseKey(_) | Request::RemoveKey(_) => {
                 if !matches!(request, Request::ListKeys) {
                     self.changes.push(command.to_owned());
-                    if let Some(keys) = self.keys_at_change.take() {
-                        self.keys = keys;
-                    }
                 }
                 if self.keys.num_resp - self.keys.num_err < self.keys.num_nodes {
                     return ("not all members have confirmed", encode(&self.keys));

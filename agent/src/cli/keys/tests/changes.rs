@@ -3,7 +3,6 @@
 //! See [`crate::cli::keys`] for the terms *held-back key*, *host key*, *recovery token* and *grant*.
 
 use super::*;
-use crate::rpc::types::KeyResponse;
 use crate::rpc::types::OwnKeyReport;
 
 /// A cluster in which all members confirm a change, "b" loses it at a restart, and "c" has left.
@@ -163,34 +162,11 @@ fn use_flag_changes_nothing_if_a_member_lacks_the_key_unless_forced() {
 }
 
 #[test]
-fn use_flag_fails_if_a_member_answers_neither_the_listing_nor_the_switch() {
-    for (listed, switched, is_ok, case) in [
-        (1, 1, false, "declared failed during the listing"),
-        (1, 2, true, "its answer to the listing was lost"),
-        (2, 1, true, "left after the listing"),
-    ] {
-        let mut agent = MockAgent::new();
-        agent.keys.num_resp = listed;
-        agent.keys_at_change = Some(KeyResponse {
-            num_nodes: switched,
-            num_resp: switched,
-            ..KeyResponse::default()
-        });
-
-        let outcome = agent.run(&format!("-use={K2}"));
-
-        assert_eq!(outcome.is_ok, is_ok, "{case}");
-        assert_eq!(outcome.stdout.contains("Successfully"), is_ok, "{case}");
-    }
-}
-
-#[test]
-fn use_flag_is_refused_only_if_a_complete_key_list_lacks_the_key() {
-    // Three members are asked, and a fourth has failed.
+fn use_flag_is_refused_if_a_member_is_silent_or_its_complete_key_list_lacks_the_key() {
     for row @ (answers, truncated, holders, is_sent) in [
         (3, false, 3, true),
         (3, false, 2, false),
-        (2, false, 2, true),
+        (2, false, 2, false),
         (2, false, 1, false),
         (3, true, 3, true),
         (3, true, 2, true),
@@ -202,9 +178,7 @@ fn use_flag_is_refused_only_if_a_complete_key_list_lacks_the_key() {
         (3, false, 0, true),
     ] {
         let mut agent = MockAgent::new();
-        agent
-            .members
-            .extend([member("c", "alive"), member("d", "failed")]);
+        agent.members.extend([member("c", "alive"), member("d", "left")]);
         agent.keys.num_nodes = 3;
         agent.keys.num_resp = answers;
         agent.keys.keys.as_mut().unwrap()[1].1 = holders;
@@ -249,9 +223,8 @@ fn refused_key_removal_names_unresponsive_members_on_stderr_if_output_is_piped()
 #[test]
 fn partial_key_change_explains_how_to_restore_the_unresponsive_member() {
     let mut agent = cluster_with_silent_member();
-    agent.run(&format!("-use={K2}")).transcript.assert_is(
+    agent.run(&format!("-use={K2} -force")).transcript.assert_is(
         "==> Changing primary key on all members...
-         request: list
          request: use <K2>
          request: ping
          stderr: These members did not answer: b. They are locked out * pipe that key to 'fyrd keys recover'. *
@@ -269,9 +242,8 @@ fn key_change_refused_by_a_member_shows_its_error_without_a_lockout_warning() {
         ("b".to_owned(), "disk full".to_owned()),
     ]
     .into();
-    agent.run(&format!("-use={K2}")).transcript.assert_is(
+    agent.run(&format!("-use={K2} -force")).transcript.assert_is(
         "==> Changing primary key on all members...
-         request: list
          request: use <K2>
          K3 is held back on a
          stderr: A rotation with -without or -here is unfinished *

@@ -63,6 +63,7 @@ fn key_switch_or_removal_requires_force_while_a_member_is_failed() {
         ("-remove=", "remove-key"),
         ("remove ", "remove-key"),
         ("use ", "use-key"),
+        ("-use=", "use-key"),
     ] {
         let mut agent = MockAgent::new();
         agent.members.push(member("c", "failed"));
@@ -123,7 +124,7 @@ fn failed_command_warns_of_lockout_only_after_a_partial_primary_key_change() {
         agent.members[1] = member("b", "failed");
         agent.keys.num_resp = answers;
         agent.keys.num_err = refusals;
-        let outcome = agent.run(&format!("-{flag}={K2}"));
+        let outcome = agent.run(&format!("-{flag}={K2} -force"));
         assert!(
             !outcome.is_ok && outcome.stderr.contains("b (failed)"),
             "{outcome:?}"

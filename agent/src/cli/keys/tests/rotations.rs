@@ -41,7 +41,6 @@ fn rotation_prints_each_stage_and_each_warning_once() {
 
     agent.run(&format!("rotate {K2}")).transcript.assert_is(
         "request: Start
-         stderr: d has left and will not receive the new key. *
          ==> Rotating from K1 (AES-256-GCM) to K2 (AES-128-GCM)...
          stderr: Warning: the new key cancels the pending grants of e. *
          request: Switch key=<K2> old=<K1> fallback=<K1>
@@ -50,7 +49,7 @@ fn rotation_prints_each_stage_and_each_warning_once() {
          ==> Changing primary key on all members...
          request: Finish
          ==> Removing key K1 * from all members...
-         stderr: f has left and will not receive the new key. *
+         stderr: d and f have left and will not receive the new key. *
          ==> Successfully rotated! All 2 members encrypt with K2 *
          New members need this key.
          'fyrd keys export' shows it.
@@ -113,7 +112,6 @@ fn offline_flag_prints_recovery_tokens_before_the_old_key_is_removed() {
          stderr: Hosts that have left or are no longer members do not return by themselves. *
          stderr: fyrd keys token reaped left
          request: Start members=c,d,e,f
-         stderr: left has left and will not receive the new key. *
          ==> Rotating from K1 *
          request: Switch key=<K2> old=<K1> fallback=<K1>
          request: hosts tokens=["c", "d"] grant=Some(3600)
@@ -122,6 +120,7 @@ fn offline_flag_prints_recovery_tokens_before_the_old_key_is_removed() {
          c:
          token-for-c
          request: Finish
+         stderr: left has left and will not receive the new key. *
          ==> Successfully rotated! *
          New members need this key.
          'fyrd keys export' shows it."#,
@@ -278,7 +277,7 @@ fn stopped_rotation_gives_advice_specific_to_the_cause() {
             Some(unsaved),
             "in doubt: c failed
              error: Error rotating keys: not every member has stored the new key *
-             error: K2 * is installed but is not in use, * run 'keys use K2' and 'keys remove K1'.
+             error: K2 * is installed but is not in use, * run 'keys use -force K2' and 'keys remove -force K1'.
              error: Fix the errors above, *",
         ),
         (
@@ -365,7 +364,7 @@ fn suggested_resume_command_has_a_timeout_exactly_if_one_was_given() {
     }
 }
 
-/// It repeats `-offline`, `-timeout` and `-print`, and has `-old` only for the keys that are still installed.
+/// It repeats `-offline`, `-timeout`, `-skip-left` and `-print`, and has `-old` only for the keys that are still installed.
 #[test]
 fn suggested_resume_command_has_the_flags_for_the_remaining_work() {
     let mut agent = rotation_leader(&[K1, K2, K3]);
@@ -376,10 +375,10 @@ fn suggested_resume_command_has_the_flags_for_the_remaining_work() {
         ..stopped(StopCause::Timeout)
     };
     let outcome = agent.run(&format!(
-        "rotate -offline=1m -timeout=2m -print -old={K1} -old={K3} {K2}"
+        "rotate -offline=1m -timeout=2m -skip-left -print -old={K1} -old={K3} {K2}"
     ));
     let ending = format!(
-        "run 'fyrd keys rotate {} -old={} -offline=60s -timeout=120s -print' to resume.",
+        "run 'fyrd keys rotate {} -old={} -offline=60s -timeout=120s -skip-left -print' to resume.",
         fingerprint(K2),
         fingerprint(K3)
     );

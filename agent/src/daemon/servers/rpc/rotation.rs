@@ -6,7 +6,6 @@
 //! with the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use fyrd_keys::{Cipher, Key};
@@ -14,7 +13,6 @@ use tracing::info;
 
 use super::host_keys::{self, Purpose};
 use crate::daemon::Agent;
-use crate::daemon::status::member_reports;
 use crate::rpc::server::key_response;
 use crate::rpc::types::{
     RotateAction, RotateEvent, RotateRequest, RotateResponse, RotateWithoutResponse, RotationPrimary,
@@ -24,8 +22,8 @@ use fyrd_core::node::Node;
 use fyrd_core::rotation::{Cause, Command, Doubt, Doubts, Plan, Primary, Progress, Stage, Stop};
 use fyrd_runtime::host_keys::lead::{ExclusiveOptions, Rotation};
 use fyrd_runtime::host_keys::{Exclusion, recovery_token};
-use fyrd_runtime::members::report::field_of;
 use fyrd_runtime::problem::Problem;
+use fyrd_runtime::survey::KeyringReports;
 
 /// How long a request waits for progress. It is short, because the server notices a disconnected client only
 /// between two requests.
@@ -58,6 +56,7 @@ pub(super) async fn rotate(
             let plan = Plan::Ordinary {
                 skip: members,
                 rejoin_wait: Duration::from_nanos(rejoin_wait),
+                skip_left: request.skip_left,
             };
             *slot = None;
             *slot = Some(Rotation::start(driver, hosts, plan, timeout).await?);
@@ -159,17 +158,16 @@ pub(super) async fn create_recovery_tokens(
 }
 
 async fn inspect_member_keys(agent: &Agent) -> RotateResponse {
-    let mut response = RotateResponse::default();
-    let note = |name: &Arc<str>, report: Option<&[u8]>| {
-        let field = |key| field_of(report?, key);
-        response.newest.extend(field("newest").map(str::to_owned));
-        if field("saves") == Some("no") {
-            response.cannot_save.insert(name.to_string());
-        }
-    };
-    let members = agent.0.driver.read(Node::members).await.unwrap_or_default();
-    member_reports::query_live_members(agent, &members, note).await;
-    response
+    let driver = &agent.0.driver;
+    let reports = KeyringReports::collect(driver).await;
+    let left = |node: &Node| node.left_without_exemption().map(ToString::to_string).collect();
+    RotateResponse {
+        cannot_save: reports.cannot_save,
+        left: driver.read(left).await.unwrap_or_default(),
+        newest: reports.newest,
+        unsaved: reports.unsaved,
+        ..RotateResponse::default()
+    }
 }
 
 fn parse_cipher(name: &str) -> Result<Option<Cipher>, Problem> {
@@ -229,8 +227,11 @@ fn set_stop_details(response: &mut RotateResponse, stop: Stop) {
     }
 
     response.superseded = stop.cause == Cause::Superseded;
+    if stop.cause == Cause::MembersLeft {
+        response.left = stop.doubts.keys().cloned().collect();
+    }
     (response.cause, response.reason) = match stop.cause {
-        Cause::Timeout => (StopCause::Timeout, String::new()),
+        Cause::Timeout | Cause::MembersLeft => (StopCause::Timeout, String::new()),
         Cause::Refused => (StopCause::Refused, String::new()),
         Cause::Rival(leader) => (StopCause::Rival, leader),
         Cause::Superseded => (StopCause::Error, SUPERSEDED_REASON.to_owned()),

@@ -317,32 +317,73 @@ fn a_serf_member_that_reports_no_primary_key_completes_the_rotation() {
 }
 
 #[test]
-fn a_full_disk_stops_a_rotation_only_while_no_member_uses_the_new_key() {
+fn a_full_disk_stops_a_rotation_before_any_member_uses_the_new_key() {
     let mut cluster = surveyed_cluster(3);
     cluster.b.disk = Disk::IsFull;
     cluster.command(switch_command(&[OLD]), 4000);
     assert_eq!(cluster.expect_stopped().doubts, doubts(&[("b", Doubt::Unsaved)]));
     assert_eq!(cluster.c.keys(), [OLD, NEW]);
+}
 
-    let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 3);
-    cluster.b.disk = Disk::IsFull;
-    cluster.run(300);
-    assert_eq!(
-        *cluster.last_progress(),
-        Progress::Switched,
-        "it has stored the key"
-    );
+#[test]
+fn no_old_key_is_removed_while_a_member_cannot_store_the_switch() {
+    for recovers in [false, true] {
+        let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 3);
+        cluster.b.disk = Disk::IsFull;
+        cluster.run(1000);
+        if recovers {
+            cluster.b.disk = Disk::Works;
+        }
+        cluster.run(3000);
 
+        if recovers {
+            assert_eq!(*cluster.last_progress(), Progress::Switched);
+        } else {
+            assert_eq!(cluster.expect_stopped().doubts, doubts(&[("b", Doubt::Unsaved)]));
+            assert_eq!(cluster.c.keys(), [OLD, NEW]);
+        }
+    }
+}
+
+#[test]
+fn a_member_that_stays_off_stops_only_a_rotation_that_changes_the_primary_key() {
+    for (keys, is_stopped) in [(&[OLD][..], true), (&[NEW, OLD], false)] {
+        let mut cluster = Cluster::new();
+        for host in cluster.hosts() {
+            host.set_ring(ring(keys));
+        }
+        cluster.a.receive_dead("b", "b");
+        cluster.start(Plan::ordinary(), 3);
+        cluster.run(120_000);
+        cluster.command(switch_command(&[OLD]), 300);
+
+        if is_stopped {
+            let stop = cluster.expect_stopped();
+            assert_eq!(stop.cause, Cause::MembersLeft);
+            assert_eq!(
+                stop.doubts,
+                doubts(&[("b", Doubt::Absent(Some(MemberStatus::Left)))])
+            );
+            assert_eq!(cluster.c.keys(), [OLD]);
+        } else {
+            assert_eq!(*cluster.last_progress(), Progress::Switched);
+        }
+    }
+}
+
+#[test]
+fn a_member_that_leaves_during_the_switch_and_stays_off_stops_the_rotation_with_the_old_key() {
     let mut cluster = Cluster::new();
-    cluster.b.disk = Disk::IsFull;
-    cluster.c.set_ring(ring(&[NEW, OLD]));
-    cluster.start(ordinary_plan(), 3);
-    cluster.command(switch_command(&[OLD]), 300);
-    assert_eq!(
-        *cluster.last_progress(),
-        Progress::Switched,
-        "the rotation is resumed"
-    );
+    cluster.start(Plan::ordinary(), 10);
+    cluster.command(switch_command(&[OLD]), 0);
+    run_until(&mut cluster, |cluster| cluster.b.keys() == [OLD, NEW]);
+    cluster.b.is_unreachable = true;
+    run_until(&mut cluster, |cluster| cluster.c.keys() == [NEW, OLD]);
+    cluster.a.receive_dead("b", "b");
+    cluster.run(121_000);
+
+    assert_eq!(cluster.expect_stopped().cause, Cause::MembersLeft);
+    assert_eq!([cluster.a.keys(), cluster.c.keys()], [[OLD, NEW]; 2]);
 }
 
 #[test]
@@ -706,6 +747,7 @@ fn a_member_on_the_skip_list_leaves_the_rotation_when_it_fails() {
     let plan = Plan::Ordinary {
         skip: ["b".to_owned()].into(),
         rejoin_wait: Duration::ZERO,
+        skip_left: false,
     };
     cluster.start(plan, 10);
     cluster.a.receive_dead("b", "c");

@@ -59,7 +59,7 @@ fn a_missing_member_that_is_presumed_left_is_awaited_for_two_minutes_from_the_st
 }
 
 #[test]
-fn only_a_force_leave_on_this_node_ends_the_wait() {
+fn a_second_leave_intent_ends_the_wait_only_if_it_is_forced() {
     let mut node = cluster(&["a", "b"]);
     for name in ["a", "b"] {
         node.leave_intent(name, 1);
@@ -118,7 +118,7 @@ fn no_force_leave_is_remembered_for_an_erased_or_unknown_member() {
     node.dead("a");
     node.serf.force_leave(node.now, "a", true, Token(1));
     force_leave(&mut node, "x");
-    assert!(node.serf.members.forced_here.is_empty());
+    assert!(node.serf.members.exemptions.is_empty());
 }
 
 #[test]

@@ -211,3 +211,86 @@ fn a_failing_deletion_is_logged_once() {
     assert_eq!(lines.count(), 1);
     assert!(store.join_hint().unwrap().contains("both copies are damaged"));
 }
+
+/// Starts from a keyring file that has these keys, or with `None` from the file as it is.
+fn start_with_file(path: &Path, keys: Option<&[u8]>) -> KeyStore {
+    if let Some(keys) = keys {
+        file::save(path, &ring(keys)).unwrap();
+    }
+    KeyStore::open(&mut Some(file::load(path).unwrap()), Some(path.to_owned()), None).unwrap()
+}
+
+/// Starts from a keyring file, and rotates from key 1 to key 2.
+async fn rotated_file_store(path: &Path) -> KeyStore {
+    let store = start_with_file(path, Some(&[1]));
+    for keys in [&[1, 2][..], &[2, 1], &[2]] {
+        change(&store, keys).await;
+    }
+    store
+}
+
+/// Overwrites the keyring file with `keys`, stops the store, and returns the keys that the file then has.
+async fn keys_after_stop(store: KeyStore, path: &Path, keys: &[u8]) -> Vec<u8> {
+    file::save(path, &ring(keys)).unwrap();
+    store.finish().await;
+    let _idle = store.0.disk_lock.lock().await;
+    file::load(path)
+        .unwrap()
+        .keys()
+        .map(|key| key.to_wire()[0])
+        .collect()
+}
+
+#[tokio::test]
+async fn a_stop_rewrites_a_keyring_file_only_if_its_primary_key_is_retired() {
+    for (written, expected) in [
+        (&[1][..], &[2][..]),
+        (&[1, 9], &[2, 9]),
+        (&[9], &[9]),
+        (&[9, 1], &[9, 1]),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keyring");
+        rotated_file_store(&path).await;
+
+        let restarted = start_with_file(&path, None);
+        assert_eq!(keys_after_stop(restarted, &path, written).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_reload_rewrites_a_keyring_file_that_was_reset_but_a_status_request_does_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("keyring");
+    let store = rotated_file_store(&path).await;
+    file::save(&path, &ring(&[1])).unwrap();
+
+    store.status().await;
+    assert_eq!(last_result(&store).await, KeysAtRestart::FileChanged);
+    store.reload().await;
+    assert_eq!(last_result(&store).await, KeysAtRestart::Kept);
+}
+
+#[tokio::test]
+async fn a_start_with_another_key_allows_a_return_to_any_retired_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("keyring");
+    rotated_file_store(&path).await;
+
+    let wrong_deploy = start_with_file(&path, Some(&[9]));
+    assert_eq!(keys_after_stop(wrong_deploy, &path, &[1]).await, [1]);
+    let reverted = start_with_file(&path, None);
+    assert_eq!(keys_after_stop(reverted, &path, &[1]).await, [1]);
+}
+
+#[tokio::test]
+async fn a_stop_rewrites_a_stored_keyring_that_has_disappeared() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = start(1, Some(dir.path()));
+    change(&store, &[2]).await;
+    StoredKeyring::in_directory(dir.path()).delete().unwrap();
+
+    store.finish().await;
+    let _idle = store.0.disk_lock.lock().await;
+    assert_eq!(start(1, Some(dir.path())).1, fingerprints(&ring(&[2])));
+}

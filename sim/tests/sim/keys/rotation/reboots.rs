@@ -105,15 +105,17 @@ fn the_wait_for_a_host_that_is_gone_ends_two_minutes_after_its_leave() {
         world.run_for(secs(age));
         rotate_with_default_flags(&mut world, hosts[0]);
 
-        assert_all_get_the_key(&mut world, &hosts[..3]);
+        await_outcome(&mut world, hosts[0]);
+        assert_eq!(last_rotation(&world, hosts[0]).cause(), Some(&Cause::MembersLeft));
+        assert_keyrings(&world, &hosts[..3], &[0]);
         assert_duration(&world, hosts[0], seconds);
     }
 }
 
 #[test]
-fn force_leave_ends_the_wait_only_on_the_leader() {
+fn force_leave_on_any_host_ends_the_wait() {
     for seed in 0..10 {
-        for (operator, seconds) in [(0, 80), (1, 120)] {
+        for operator in [0, 1] {
             let (mut world, hosts) = wan_cluster(seed, 4);
             shut_down(&mut world, hosts[3]);
             rotate_with_default_flags(&mut world, hosts[0]);
@@ -122,7 +124,7 @@ fn force_leave_ends_the_wait_only_on_the_leader() {
             world.command(hosts[operator], Command::ForceLeave { name, prune: false });
 
             assert_all_get_the_key(&mut world, &hosts[..3]);
-            assert_duration(&world, hosts[0], seconds);
+            assert_duration(&world, hosts[0], 80);
         }
     }
 }
@@ -164,7 +166,7 @@ fn packet_loss_does_not_end_the_wait() {
 fn a_cluster_that_keeps_shrinking_delays_a_rotation_by_at_most_six_minutes() {
     let (mut world, hosts) = wan_cluster(4, 9);
     shut_down(&mut world, hosts[8]);
-    rotate_with_default_flags(&mut world, hosts[0]);
+    rotate_with_timeout(&mut world, hosts[0], secs(120));
     let start = world.now();
     for (host, second) in [(7, 100), (6, 200), (5, 230), (4, 260), (3, 320)] {
         world.run_for((start + secs(second)).since(world.now()));
