@@ -78,6 +78,8 @@ pub(super) fn try_lookup(listener: SocketAddr) -> io::Result<()> {
     };
     match find_socket(canonical(listener), SocketAddr::new(any, 0))? {
         Some(socket) if socket.owner == User::Trusted => Ok(()),
+        // Wine knows the process of a socket only once that has sent something.
+        Some(_) if cfg!(windows) => Ok(()),
         Some(_) => Err(io::Error::other(
             "the kernel does not identify the agent's own user",
         )),
