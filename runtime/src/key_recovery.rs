@@ -83,7 +83,7 @@ pub enum RecoveryError {
 /// The cure for an agent whose events must not reach the cluster. Errors give it before the cure by a join, because
 /// operators obey the first advice that seems to fit.
 const RESTART_ADVICE: &str = "restart it with the key, and with -retry-join=ADDRESS of a healthy member in place of \
-    any -join. If it has a snapshot, add -replay for that one start";
+    any -join. If it has -snapshot=PATH, add -replay for that one start";
 
 /// Brings a locked-out agent back with the cluster's current key. `is_forced` skips the checks and the join.
 pub async fn recover(

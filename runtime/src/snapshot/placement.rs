@@ -84,6 +84,12 @@ impl DefaultSnapshots {
         self.own().find(|path| is_used(path))
     }
 
+    /// A snapshot of this agent that was created with one of these keys. If [`DefaultSnapshots::find`] does not return it,
+    /// that key has been retired since.
+    pub fn find_created_with(&self, keys: &Keyring) -> Option<PathBuf> {
+        self.own().find(|path| has_first_key(path, keys) && is_used(path))
+    }
+
     /// The snapshot for these keys that an agent with another name has last used at this bind address.
     ///
     /// # Errors
@@ -103,7 +109,7 @@ impl DefaultSnapshots {
     /// # Errors
     /// If it cannot be created.
     pub fn create(&self, keys: &Keyring) -> Result<PathBuf, OpenError> {
-        let path = self.first_path(keys, |path| !is_used(path));
+        let path = self.first_path(keys, |path| !is_used(path) && !path.is_symlink());
         let new = path.clone();
         as_owner_of(files::nearest_existing(&path), move || {
             files::make_directories(&new).map_err(OpenError::io("mkdir", &new))
@@ -182,19 +188,21 @@ fn newest_for(keys: &Keyring, paths: impl Iterator<Item = PathBuf>) -> Result<Op
     for path in paths.filter(|path| is_used(path)) {
         let image = log::read(&path).ok().and_then(|log| log.image);
         let checkpoint = image.map(|image| image.checkpoint).unwrap_or_default();
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
 
         let has_last_primary = keys.keys().any(|key| Some(key_tag(Some(key))) == checkpoint.key);
         let opens_keyring = StoredKeyring::in_directory(&path).opens_with_any(keys)?;
         // The name finds a snapshot whose files are damaged. A keyring under another key is left to that key.
-        let has_first_key = keys
-            .keys()
-            .any(|key| has_key_in_name(&name, &key.fingerprint().to_string()));
-        if has_last_primary || opens_keyring.unwrap_or(has_first_key) {
+        if has_last_primary || opens_keyring.unwrap_or_else(|| has_first_key(&path, keys)) {
             found.push((checkpoint.written, path));
         }
     }
     Ok(found.into_iter().max().map(|(_, path)| path))
+}
+
+fn has_first_key(path: &Path, keys: &Keyring) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    keys.keys()
+        .any(|key| has_key_in_name(&name, &key.fingerprint().to_string()))
 }
 
 fn has_key_in_name(name: &str, fingerprint: &str) -> bool {

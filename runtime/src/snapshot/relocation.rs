@@ -65,6 +65,12 @@ pub fn relocate(from: &Path, to: &Path) -> Result<(), OpenError> {
         let _ = fs::remove_file(&entry).or_else(|_| fs::remove_dir_all(&entry));
     }
     let _ = fs::remove_dir(from);
+    // Without this link, a start without the new path would lose the rotated keys. Windows allows links only to
+    // administrators.
+    #[cfg(unix)]
+    let _ = to
+        .canonicalize()
+        .and_then(|to| std::os::unix::fs::symlink(to, from));
     Ok(())
 }
 

@@ -376,6 +376,11 @@ impl Worker {
 
     /// True if the path has a snapshot that this thread has not written.
     fn finds_other_snapshot(&self) -> bool {
+        // On a volume that was mounted late, the real default snapshot may be named after an earlier key.
+        if self.config.binding.is_some() && !self.config.path.exists() {
+            return !super::placement::siblings(&self.config.path, &self.config.node).is_empty();
+        }
+
         let log = log::read(&self.config.path);
         match log.map(|log| log.image) {
             Ok(Some(image)) => {

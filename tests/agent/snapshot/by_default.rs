@@ -86,6 +86,7 @@ fn each_key_of_a_rotation_finds_the_snapshot_and_a_fresh_key_inherits_nothing() 
 
     restart_with(&mut b, OTHER_KEY, &[]);
     assert_ne!(snapshot_path(&b), path);
+    b.wait_for_log("This key does not open the snapshot");
     assert_eq!(primary_key(&b), fingerprint(OTHER_KEY));
     wait_for_statuses(&[&b], &[("b", "alive")]);
 
@@ -128,16 +129,81 @@ fn a_configured_path_takes_over_the_default_snapshot_unless_it_has_one() {
     b.set_args(flags(KEY_32, &["-snapshot=moved"]));
     b.restart();
     assert_handles(&b, &["before", "missed"]);
-    assert!(
-        !default.exists() && !b.log().contains("[WARN] serf: the"),
-        "{}",
-        b.log()
-    );
+    assert!(!b.log().contains("[WARN] serf: the"), "{}", b.log());
 
-    restart_with(&mut b, KEY_32, &[]);
+    // Without the link, the plain command has a new snapshot, which must not replace the moved one.
+    stop(&mut b, "TERM");
+    fs::remove_file(&default).unwrap();
+    b.set_args(flags(KEY_32, &[]));
+    b.restart();
     restart_with(&mut b, KEY_32, &["-snapshot=moved"]);
     assert!(default.exists());
     assert_eq!(primary_key(&b), fingerprint(KEY_24));
+}
+
+#[test]
+fn the_plain_command_follows_a_moved_snapshot_and_starts_anew_once_that_is_deleted() {
+    let mut agent = plain("a").start();
+    rotate(&agent, KEY_32, KEY_24);
+    restart_with(&mut agent, KEY_32, &["-snapshot=moved"]);
+
+    restart_with(&mut agent, KEY_32, &[]);
+    assert_eq!(primary_key(&agent), fingerprint(KEY_24));
+
+    stop(&mut agent, "TERM");
+    fs::remove_dir_all(agent.file("moved")).unwrap();
+    agent.restart();
+    assert!(snapshot_path(&agent).is_dir());
+}
+
+#[test]
+fn a_new_name_together_with_a_configured_path_keeps_the_rotated_key() {
+    let mut agent = plain("a").start();
+    rotate(&agent, KEY_32, KEY_24);
+    stop(&mut agent, "TERM");
+
+    agent.rename("b");
+    agent.set_args(flags(KEY_32, &["-snapshot=moved"]));
+    agent.restart();
+    assert_eq!(primary_key(&agent), fingerprint(KEY_24));
+}
+
+#[test]
+fn a_retired_key_that_no_longer_opens_the_snapshot_is_refused() {
+    let mut agent = plain("a").start();
+    rotate(&agent, KEY_32, KEY_24);
+    restart_with(&mut agent, KEY_24, &[]);
+    stop(&mut agent, "TERM");
+
+    agent.set_args(flags(KEY_32, &[]));
+    let exit = agent.try_restart().unwrap_err();
+    assert!(
+        exit.output.contains("the configured key has been replaced"),
+        "{exit:?}"
+    );
+}
+
+#[test]
+fn a_return_after_the_whole_cluster_has_changed_its_port_repeats_no_event() {
+    let (mut a, mut b) = pair();
+    stop(&mut a, "TERM");
+    stop(&mut b, "TERM");
+    let _first_port_of_a = a.change_gossip_port();
+    let first_port = b.change_gossip_port();
+    a.restart();
+    b.set_args(flags(KEY_32, &[&format!("-join={}", a.address())]));
+    b.restart();
+    wait_all_alive(&[&a, &b]);
+    send(&a, "elsewhere");
+    assert_handles(&b, &["elsewhere"]);
+    stop(&mut b, "INT");
+
+    b.set_gossip_port(first_port);
+    b.set_args(flags(KEY_32, &[]));
+    b.restart();
+    b.cli(&["join", &a.address()]).success();
+    send(&a, "back");
+    assert_handles(&b, &["elsewhere", "back"]);
 }
 
 #[test]
@@ -204,8 +270,10 @@ fn a_run_in_another_cluster_at_another_port_costs_no_event() {
     send(&a, "missed");
 
     let first_port = b.change_gossip_port();
+    b.set_args(flags(OTHER_KEY, &[]));
     b.restart();
-    let stranger = plain("a").join(&b).start();
+    let stranger = AgentBuilder::new(Kind::Fyrd, "a").args(flags(OTHER_KEY, &[]));
+    let stranger = stranger.join(&b).start();
     for event in ["x", "y", "z"] {
         send(&stranger, event);
     }
@@ -213,6 +281,7 @@ fn a_run_in_another_cluster_at_another_port_costs_no_event() {
     stop(&mut b, "INT");
 
     b.set_gossip_port(first_port);
+    b.set_args(flags(KEY_32, &[]));
     b.restart();
     assert_handles(&b, &["x", "y", "z", "missed"]);
     assert_eq!(handled(&a), ["missed"]);

@@ -88,7 +88,15 @@ impl Plan {
         path: Option<PathBuf>,
         defaults: Option<(DefaultSnapshots, &Keyring)>,
     ) -> Result<Plan, Problem> {
-        let default = match defaults.map(|(snapshots, keys)| snapshots.find(keys)).transpose() {
+        let found = defaults.map(|(snapshots, keys)| match snapshots.find(keys) {
+            Ok(None) if path.as_deref().is_some_and(snapshot::is_vacant) => {
+                let renamed = snapshots.find_under_other_name(keys)?;
+                // An agent that still runs has not been renamed.
+                Ok(renamed.filter(|path| !snapshot::is_locked(path)))
+            }
+            found => found,
+        });
+        let default = match found.transpose() {
             Ok(found) => found.flatten(),
             Err(error) if path.as_deref().is_some_and(snapshot::is_vacant) => {
                 return Err(error.to_string().into());
@@ -102,9 +110,21 @@ impl Plan {
         if let Some(path) = snapshots.find(keys).map_err(|error| error.to_string())? {
             return Ok(Plan::Existing(path));
         }
+        if let Some(path) = snapshots.find_created_with(keys) {
+            return Err(retired_key_error(&path));
+        }
+
         let renamed = snapshots
             .find_under_other_name(keys)
             .map_err(|error| error.to_string())?;
+        if let (None, Some(path)) = (&renamed, snapshots.find_any()) {
+            warn!(
+                target: "agent",
+                "This key does not open the snapshot {}, so the agent starts as a new member. If the host has only \
+                 missed a key change, start it with its earlier key, and run 'fyrd keys recover'",
+                path.display()
+            );
+        }
         Ok(Plan::New { snapshots, renamed })
     }
 
@@ -222,6 +242,15 @@ fn binding(setup: &Setup) -> Binding {
         address: address::parse_bind(&setup.options.bind).unwrap_or(setup.bind),
         label: setup.options.label.clone(),
     }
+}
+
+fn retired_key_error(snapshot: &Path) -> Problem {
+    format!(
+        "the configured key has been replaced, and no longer opens the snapshot {}; configure the cluster's current key, \
+         or delete that directory to start as a new member",
+        snapshot.display()
+    )
+    .into()
 }
 
 fn lost_key_error(snapshot: &Path) -> Problem {

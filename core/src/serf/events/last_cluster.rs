@@ -100,12 +100,11 @@ pub(in crate::serf) struct PeerState<'a> {
     pub lists_me: bool,
     /// True if the peer is a member of this node's cluster, and has reached no other host, as after a restart.
     pub is_lone_member: bool,
-    /// A lower bound for the age of the first event in the peer's cluster. Serf and older versions do not
-    /// send it.
+    /// A lower bound for the age of the first event in the peer's cluster. Serf does not send it.
     pub events_age: Option<Duration>,
     /// Set while the peer has not caught up after its own restart; see
-    /// [`Absence::reported_catch_up_ltime`](super::absence::Absence::reported_catch_up_ltime). Serf and older
-    /// versions do not send it.
+    /// [`Absence::reported_catch_up_ltime`](super::absence::Absence::reported_catch_up_ltime). Serf does not
+    /// send it.
     pub catch_up_ltime: Option<u64>,
     /// True if the state is the reply to a join that skips earlier events.
     pub ignore_old: bool,
@@ -287,7 +286,13 @@ impl LastCluster {
             // A peer that has yet to refute its own failure may list no live member at all.
             let knows_most = peer.is_full_state && (new.is_empty() || old.len() > new.len());
             let history = cache.compare_history(admission, &peer.state.events);
-            let is_reassembled = history == HistoryMatch::Unknown && self.has_reassembled(admission, peer);
+            // Hosts that were moved to another cluster together also find each other's IDs unchanged. So IDs count only
+            // if this node and its former members are most of the live members.
+            let is_majority = peer.is_full_state && old.len() >= new.len();
+            let is_reassembled = is_majority
+                && !self.has_left_permanently
+                && history == HistoryMatch::Unknown
+                && self.has_reassembled(admission, peer);
             is_proved = self.has_same_key && (knows_most || history == HistoryMatch::Same || is_reassembled);
             is_last_cluster = match history {
                 HistoryMatch::Same => true,
@@ -297,7 +302,8 @@ impl LastCluster {
                 // Different events do not rule the cluster out: both sides of a partition reuse Lamport
                 // times. A peer that has joined since then has only such events to compare.
                 HistoryMatch::Different => {
-                    let has_unchanged_member = self.has_same_key && self.installs.unchanged_count > 0;
+                    let has_unchanged_member =
+                        is_majority && self.has_same_key && self.installs.unchanged_count > 0;
                     is_proved || (has_unchanged_member && lacks_oldest_withheld_ltime(admission, peer))
                 }
             };
@@ -305,8 +311,8 @@ impl LastCluster {
             // A host that has left may have been given to another cluster, so names alone are not enough.
             if self.has_left_permanently {
                 let knew_me = peer.lists_me && !self.has_met_peer;
-                is_last_cluster &=
-                    knew_me || history == HistoryMatch::Same || self.installs.unchanged_count > 0;
+                let has_unchanged_member = knows_most && self.installs.unchanged_count > 0;
+                is_last_cluster &= knew_me || history == HistoryMatch::Same || has_unchanged_member;
             }
             if is_proved && self.must_withhold_from_reinstalled_hosts(admission) {
                 is_proved = false;
@@ -339,7 +345,7 @@ impl LastCluster {
     }
 
     /// Returns true if most members of the last run are back with their install IDs, among hosts that have had no later
-    /// event. New hosts may then outnumber them, and no history can match while all of them withhold their events.
+    /// event. No history can match while all of them withhold their events.
     fn has_reassembled(&self, admission: &Admission, peer: &PeerState<'_>) -> bool {
         2 * self.installs.unchanged_count > self.former_members.len()
             && peer.state.event_ltime <= admission.withheld_end()

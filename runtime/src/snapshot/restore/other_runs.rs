@@ -7,14 +7,16 @@
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use fyrd_core::node::memory::{Marks, MemberRecord, PersistedState};
 use fyrd_core::time::Time;
 use fyrd_keys::replace::{Access, replace_bytes, sync_directory};
 
 use crate::snapshot::batch::max_marks;
+use crate::snapshot::codec::Checkpoint;
 use crate::snapshot::files::is_missing;
-use crate::snapshot::names::BYPASSED_FILE;
+use crate::snapshot::names::{BINDING_FILE, BYPASSED_FILE};
 use crate::snapshot::{directory, log, placement};
 
 /// Records in a snapshot that its node runs without it. Does nothing if the snapshot is gone, or an agent is using it.
@@ -46,15 +48,16 @@ pub(super) fn skipping_history(marks: Marks) -> Marks {
     }
 }
 
-/// Skips the events up to the clocks of this node's later runs from other default snapshots. `written` is the time of
-/// this snapshot's last write. Returns true if there was such a run.
+/// Skips the events up to the clocks of this node's later runs from other default snapshots. `checkpoint` is this
+/// snapshot's last. Returns true if there was such a run.
 ///
 /// A run counts only if it shares a member's name and address with `state`, because one host can be in two clusters
-/// under the same name.
+/// under the same name. The port may differ if the run has the same key and began afterwards, as when a whole cluster
+/// changes its port.
 pub(super) fn skip_later_runs(
     path: &Path,
     node: &str,
-    written: u64,
+    checkpoint: &Checkpoint,
     now: Time,
     state: &mut PersistedState,
 ) -> bool {
@@ -63,22 +66,36 @@ pub(super) fn skip_later_runs(
         let Some(image) = log::read(&sibling).ok().and_then(|log| log.image) else {
             continue;
         };
-        if image.owner.node != node || image.checkpoint.written <= written {
+        if image.owner.node != node || image.checkpoint.written <= checkpoint.written {
             continue;
         }
 
         let (later, _) = image.persisted_state(now);
-        if later.marks.event > state.marks.event && share_a_member(&later.members, &state.members) {
+        let ignores_ports =
+            image.checkpoint.key == checkpoint.key && began_after(&sibling, checkpoint.written);
+        if later.marks.event > state.marks.event
+            && share_a_member(&later.members, &state.members, ignores_ports)
+        {
             state.marks = max_marks(state.marks, skipping_history(later.marks));
         }
     }
     state.marks.event > event_clock
 }
 
+/// True if a default snapshot was first used after this time, in nanoseconds since the Unix epoch.
+fn began_after(snapshot: &Path, time: u64) -> bool {
+    let began = fs::metadata(snapshot.join(BINDING_FILE)).and_then(|file| file.modified());
+    began.is_ok_and(|began| began > SystemTime::UNIX_EPOCH + Duration::from_nanos(time))
+}
+
 /// Both lists are sorted by name, like the entries from which they are decoded.
-fn share_a_member(a: &[MemberRecord], b: &[MemberRecord]) -> bool {
+fn share_a_member(a: &[MemberRecord], b: &[MemberRecord], ignores_ports: bool) -> bool {
     a.iter().any(|member| {
-        let found = b.binary_search_by(|other| other.facts.name.cmp(&member.facts.name));
-        found.is_ok_and(|index| b[index].facts.socket() == member.facts.socket())
+        let Ok(index) = b.binary_search_by(|other| other.facts.name.cmp(&member.facts.name)) else {
+            return false;
+        };
+        let ours = member.facts.socket();
+        let theirs = b[index].facts.socket();
+        ours.ip() == theirs.ip() && (ignores_ports || ours.port() == theirs.port())
     })
 }

@@ -83,7 +83,7 @@ fn open_directory(
 
     load_persisted_state(&image, path, now, loaded);
     let has_later_run = config.binding.is_some()
-        && other_runs::skip_later_runs(path, &config.node, written, now, &mut loaded.memory);
+        && other_runs::skip_later_runs(path, &config.node, &image.checkpoint, now, &mut loaded.memory);
     let stored_runs = image.runs();
     // Free the entries now, because writing the log needs the same amount of memory again.
     drop(image.entries);

@@ -281,7 +281,7 @@ fn unchanged_install_ids_bring_no_old_events_into_a_cluster_that_has_its_own() {
     // A new member has skipped the events of production, so only its clock shows that there were any.
     for has_new_seed in [false, true] {
         let world = &mut encrypted_world(71);
-        let staging @ [first, second] = cluster(world, ["s1", "s2"]);
+        let staging @ [first, _] = cluster(world, ["s1", "s2"]);
         let production = cluster(world, ["p1", "p2", "p3"]);
         let mut seed = production[0];
         send(world, first, "seed-db");
@@ -296,11 +296,36 @@ fn unchanged_install_ids_bring_no_old_events_into_a_cluster_that_has_its_own() {
         }
         crash_all(world, &staging);
 
-        world.net.links.partition(&[first], &[second]);
         for host in staging {
             start_and_join(world, host, seed);
         }
         assert_delivered(world, &production, deploys);
+    }
+}
+
+#[test]
+fn hosts_that_leave_and_move_together_run_no_earlier_events_of_their_new_cluster() {
+    for staging_events in [&[][..], &["seed-db"]] {
+        let world = &mut encrypted_world(72);
+        let staging = cluster(world, ["s1", "s2"]);
+        let production = cluster(world, ["p1", "p2", "p3"]);
+        for name in staging_events {
+            send(world, staging[0], name);
+        }
+        send(world, production[0], "v1");
+        let seed = add(world, "p4");
+        join(world, seed, production[0]);
+        send(world, seed, "v2");
+        send(world, seed, "reboot");
+
+        for host in staging {
+            leave(world, host);
+        }
+        for host in staging {
+            start_and_join(world, host, seed);
+        }
+        assert_delivered(world, &staging, staging_events);
+        assert_delivered(world, &production, &["v1", "v2", "reboot"]);
     }
 }
 
