@@ -72,8 +72,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Bit of a query's flags: a [`Request::Report`] asks only for the member's host key. Older versions ignore the bit, and
-/// send their whole report.
+/// Bit of a query's flags: a [`Request::Report`] asks only for the member's host key.
 pub(crate) const FLAG_HOST_KEYS: u32 = 1 << 20;
 
 impl Ack<'_> {

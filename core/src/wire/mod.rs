@@ -63,6 +63,7 @@ pub use lzw::deflate;
 pub use message::{
     Ack, Alive, Dead, IndirectPing, Message, Nack, Ping, PushNodeState, PushPull, StreamMessage, Suspect,
 };
+pub use rotation::RotationRequest;
 pub use serf::{
     FLAG_ACK, FLAG_NO_BROADCAST, FLAG_STREAM_ANSWERS, JoinIntent, KeyRequest, KeyResponse, LeaveIntent,
     QUERY_FILTERS_MAX, Query, QueryResponse, Relay, SerfMessage, UserEvent,

@@ -8,7 +8,7 @@ use crate::msgpack::{self, OmitEmpty, Plain, Reader, table};
 table! {
     /// A [`KeyRequest`](super::KeyRequest) with these fields.
     #[derive(Clone, Copy, Default)]
-    pub(crate) struct RotationRequest<'a>, "key request", kind::KEY_REQUEST {
+    pub struct RotationRequest<'a>, "key request", kind::KEY_REQUEST {
         0 Key: Plain => pub key: &'a [u8],
         1 Leader: OmitEmpty<Plain> => pub leader: &'a str,
         /// The random id of the rotation, which is never 0.
@@ -37,7 +37,7 @@ pub(crate) enum Term {
 }
 
 impl<'a> RotationRequest<'a> {
-    pub fn new(key: &'a [u8], claim: &'a Claim) -> RotationRequest<'a> {
+    pub(crate) fn new(key: &'a [u8], claim: &'a Claim) -> RotationRequest<'a> {
         RotationRequest {
             key,
             leader: &claim.leader,
@@ -53,7 +53,7 @@ impl<'a> RotationRequest<'a> {
         Ok(Reader::new(body).table()?)
     }
 
-    pub fn claim(&self) -> Option<Claim> {
+    pub(crate) fn claim(&self) -> Option<Claim> {
         (self.rotation != 0).then(|| Claim {
             rotation: self.rotation,
             leader: self.leader.to_owned(),

@@ -205,16 +205,6 @@ table! {
     }
 }
 
-impl<'a> KeyRequest<'a> {
-    /// Reads the payload of a key query. Its first byte is ignored, as in Serf.
-    pub fn decode_payload(payload: &'a [u8]) -> Result<KeyRequest<'a>, DecodeError> {
-        let (_, body) = payload
-            .split_first()
-            .ok_or_else(|| DecodeError::new("key request", 0, msgpack::Fault::Empty))?;
-        Ok(Reader::new(body).table()?)
-    }
-}
-
 impl std::fmt::Debug for KeyRequest<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("KeyRequest { key: [hidden] }")
@@ -393,7 +383,9 @@ mod tests {
 
     #[test]
     fn a_key_query_is_read_whatever_its_first_byte() {
-        let key = |payload| KeyRequest::decode_payload(payload).map(|request| request.key.to_vec());
+        let key = |payload| {
+            crate::wire::RotationRequest::decode_payload(payload).map(|request| request.key.to_vec())
+        };
         assert_eq!(key(b"\x07\x81\xa3Key\xa2ab"), Ok(b"ab".to_vec()));
         assert_eq!(key(b"\x63\x81\xa3Key\xa2ab"), Ok(b"ab".to_vec()));
         assert!(key(b"").is_err());

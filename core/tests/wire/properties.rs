@@ -620,7 +620,7 @@ fn run_serf_decoders(input: &[u8]) {
         }
     }
     let _ = Filter::decode(input);
-    let _ = KeyRequest::decode_payload(input);
+    let _ = fyrd_core::wire::RotationRequest::decode_payload(input);
     let _ = WireCoordinate::decode_payload(input);
     drop(decode_tags(input));
 }

@@ -224,13 +224,6 @@ impl Recorder {
         }
     }
 
-    /// The names of the members that were passed to [`Recorder::keep_former_members`] and are still stored.
-    pub(crate) fn former_members(&self) -> impl Iterator<Item = Arc<str>> {
-        self.former_members
-            .iter()
-            .map(|member| Arc::clone(&member.facts.name))
-    }
-
     /// Stores a user event for the handlers. Call this before the commit that marks the event as seen.
     pub fn note_event(&mut self, event: &Arc<Event>) {
         if matches!(**event, Event::User { .. }) {

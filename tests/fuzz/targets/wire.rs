@@ -1,8 +1,8 @@
 //! Input from peers: datagrams and streams.
 
 use fyrd_core::wire::{
-    COMPOUND_BODIES_MAX, DATAGRAM_PLAIN_MAX, DecodeError, Filter, KeyRequest, Message, PUSH_PULL_NODES_MAX,
-    PushPull, QUERY_FILTERS_MAX, RING_EVENTS_MAX, STREAM_INFLATE_FLOOR, STREAM_INFLATE_RATIO_MAX,
+    COMPOUND_BODIES_MAX, DATAGRAM_PLAIN_MAX, DecodeError, Filter, Message, PUSH_PULL_NODES_MAX, PushPull,
+    QUERY_FILTERS_MAX, RING_EVENTS_MAX, RotationRequest, STREAM_INFLATE_FLOOR, STREAM_INFLATE_RATIO_MAX,
     STREAM_MESSAGE_MAX, Scratch, SerfMessage, StreamDecoder, StreamMessage, StreamPrefix, TAGS_MAX,
     WireCoordinate, decode_datagram, decode_stream, decode_tags, encode_compound, encode_tags,
     finish_datagram, finish_stream, put_label, split_label,
@@ -96,7 +96,7 @@ fn tags(meta: &[u8]) {
 
 /// The messages of the layer above, which travel in datagrams and in streams.
 fn serf_message(input: &[u8]) {
-    let _ = KeyRequest::decode_payload(input);
+    let _ = RotationRequest::decode_payload(input);
     tags(input);
     coordinate(input);
     let Ok(message) = SerfMessage::decode(input) else {

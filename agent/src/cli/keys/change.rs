@@ -87,6 +87,11 @@ pub(super) async fn change_keys(
     if let Some(warning) = warning {
         terminal.help(&warning);
     }
+    if verb == KeyChange::Use {
+        terminal.help(
+            "New hosts, and containers without a volume, need this key. 'fyrd keys export' shows it.\n",
+        );
+    }
     if verb == KeyChange::Install {
         lockout_warnings::warn_of_missed_install(terminal, client).await;
     } else {

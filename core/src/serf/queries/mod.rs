@@ -155,9 +155,8 @@ impl Queries {
             return false;
         }
 
-        // A direct ping is idempotent, so it needs neither the clock nor duplicate detection. But an older
-        // release, which sets no status flag, has advanced its clock for the ping, and the other clocks must
-        // follow.
+        // A direct ping is idempotent, so it needs neither the clock nor duplicate detection. But Serf,
+        // which sets no status flag, advances its clock for each query, and the other clocks must follow.
         let is_direct_ping = is_direct && name == PING_QUERY && cx.is_repair_enabled();
         if !is_direct_ping || query.flags & FLAG_STATUS == 0 {
             self.clock.witness(ltime);

@@ -73,7 +73,7 @@ fn open_directory(
     loaded.warnings.extend(directory.warning.clone());
     let is_bypassed = other_runs::is_bypassed(path);
     let recovered = recovery::recover(&directory, loaded)?;
-    let written = recovered.image.checkpoint.written;
+    let last_checkpoint = recovered.image.checkpoint;
     let Recovered { image, store } = if is_bypassed {
         former_names::forget_former_names(path);
         recovered
@@ -83,7 +83,7 @@ fn open_directory(
 
     load_persisted_state(&image, path, now, loaded);
     let has_later_run = config.binding.is_some()
-        && other_runs::skip_later_runs(path, &config.node, &image.checkpoint, now, &mut loaded.memory);
+        && other_runs::skip_later_runs(path, &config.node, &last_checkpoint, now, &mut loaded.memory);
     let stored_runs = image.runs();
     // Free the entries now, because writing the log needs the same amount of memory again.
     drop(image.entries);

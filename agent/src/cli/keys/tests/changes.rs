@@ -53,6 +53,7 @@ fn key_change_warns_about_members_that_could_be_locked_out() {
          stderr: Warning: the new key cancels the pending grants of d. *
          request: use <K2>
          ==> Successfully changed primary key!
+         stderr: New hosts, and containers without a volume, need this key. *
          stderr: These members did not answer: c (left). They are locked out * 'fyrd keys recover'. * 'fyrd keys token NAME', *
          stderr: Warning: b will lose this change at the next restart: *",
         );
@@ -268,10 +269,11 @@ fn keys_use_waits_for_a_restarting_member_unless_the_force_flag_is_set() {
          stderr: Each member that has left gets up to 120 s to return. *force-leave -prune NAME' ends the wait.
          request: list
          request: use <K2>
-         ==> Successfully changed primary key!",
+         ==> Successfully changed primary key!
+         stderr: New hosts, and containers without a volume, need this key. *",
     );
     agent.restart_polls = 4;
-    assert_eq!(agent.run(&format!("use -force {K2}")).stderr, "");
+    assert!(!agent.run(&format!("use -force {K2}")).stderr.contains("Waiting"));
 }
 
 /// It then switches to the cluster's key, and rejoins.
@@ -285,7 +287,8 @@ fn host_that_missed_a_rotation_skips_lockout_checks_only_in_a_minority() {
          request: list
          request: list
          request: use <K2>
-         ==> Successfully changed primary key!",
+         ==> Successfully changed primary key!
+         stderr: New hosts, and containers without a volume, need this key. *",
     );
 
     agent.silent.push("b");
