@@ -154,7 +154,10 @@ fn check_snapshots(release: &Path) {
         );
 
         let node = released["node"].as_str().unwrap_or("web-1");
+        // Without its key, an encrypted snapshot opens only for an agent that accepts plaintext on purpose.
         let agent = AgentBuilder::new(Kind::Fyrd, node)
+            .with_file("plain.json", r#"{"encrypt_verify_incoming": false}"#)
+            .arg("-config-file=plain.json")
             .args([format!("-snapshot={path}"), "-profile=local".to_owned()])
             .start();
         let members = released["members"].as_array().expect("members");

@@ -90,6 +90,11 @@ impl DefaultSnapshots {
         self.own().find(|path| has_first_key(path, keys) && is_used(path))
     }
 
+    /// The link to a moved snapshot that is missing, as on a volume that is not mounted.
+    pub fn find_broken_link(&self) -> Option<PathBuf> {
+        self.own().find(|path| path.is_symlink() && !is_used(path))
+    }
+
     /// The snapshot for these keys that an agent with another name has last used at this bind address.
     ///
     /// # Errors
@@ -109,7 +114,7 @@ impl DefaultSnapshots {
     /// # Errors
     /// If it cannot be created.
     pub fn create(&self, keys: &Keyring) -> Result<PathBuf, OpenError> {
-        let path = self.first_path(keys, |path| !is_used(path) && !path.is_symlink());
+        let path = self.first_path(keys, |path| !is_used(path));
         let new = path.clone();
         as_owner_of(files::nearest_existing(&path), move || {
             files::make_directories(&new).map_err(OpenError::io("mkdir", &new))

@@ -15,7 +15,7 @@ use super::disk::Disk;
 use super::drain::DRAIN_FILE;
 use super::error::{OpenError, StorageError, catch_sled_panic};
 use super::files::{self, file_names, is_missing};
-use super::names::{self, BYPASSED_FILE, Entry};
+use super::names::{self, BINDING_FILE, BYPASSED_FILE, Entry};
 use super::{as_owner_of, log, store};
 
 /// True if the path is missing, or is a directory without a store and a log.
@@ -64,7 +64,8 @@ pub fn relocate(from: &Path, to: &Path) -> Result<(), OpenError> {
     for entry in names::own_entries(from) {
         let _ = fs::remove_file(&entry).or_else(|_| fs::remove_dir_all(&entry));
     }
-    let _ = fs::remove_dir(from);
+    // After an earlier move, `from` is a link.
+    let _ = fs::remove_dir(from).or_else(|_| fs::remove_file(from));
     // Without this link, a start without the new path would lose the rotated keys. Windows allows links only to
     // administrators.
     #[cfg(unix)]
@@ -77,7 +78,9 @@ pub fn relocate(from: &Path, to: &Path) -> Result<(), OpenError> {
 /// The names and contents of the files that hold state besides the store and the log.
 fn read_other_files(path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut found = Vec::new();
-    for name in StoredKeyring::file_names().chain([DRAIN_FILE, BYPASSED_FILE].map(str::to_owned)) {
+    for name in
+        StoredKeyring::file_names().chain([DRAIN_FILE, BYPASSED_FILE, BINDING_FILE].map(str::to_owned))
+    {
         match fs::read(path.join(&name)) {
             Ok(content) => found.push((name, content)),
             Err(error) if error.kind() == ErrorKind::NotFound => {}

@@ -378,7 +378,11 @@ impl Worker {
     fn finds_other_snapshot(&self) -> bool {
         // On a volume that was mounted late, the real default snapshot may be named after an earlier key.
         if self.config.binding.is_some() && !self.config.path.exists() {
-            return !super::placement::siblings(&self.config.path, &self.config.node).is_empty();
+            let node = &self.config.node;
+            let siblings = super::placement::siblings(&self.config.path, node);
+            return siblings
+                .iter()
+                .any(|path| super::node_name(path).as_ref() == Some(node));
         }
 
         let log = log::read(&self.config.path);

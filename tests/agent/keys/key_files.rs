@@ -333,10 +333,15 @@ fn an_ordinary_user_is_refused_only_if_the_readers_would_change() {
     const SHARED: u32 = 4004;
     const FOREIGN: u32 = 4005;
     Tier::Root.require();
-    let a = encrypted(Kind::Fyrd, "a").start();
+    // Another user needs the token to export the key.
+    let a = encrypted(Kind::Fyrd, "a")
+        .with_file("auth.json", r#"{"rpc_auth": "token"}"#)
+        .arg("-config-file=auth.json")
+        .token("token")
+        .start();
     // The binary may be in root's home directory.
     let caller = format!(
-        "setpriv --reuid={CALLER} --regid={CALLER} --groups={SHARED} \
+        "env SERF_RPC_AUTH=token setpriv --reuid={CALLER} --regid={CALLER} --groups={SHARED} \
          --inh-caps=+dac_read_search --ambient-caps=+dac_read_search"
     );
 

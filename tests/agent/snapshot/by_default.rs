@@ -142,9 +142,10 @@ fn a_configured_path_takes_over_the_default_snapshot_unless_it_has_one() {
 }
 
 #[test]
-fn the_plain_command_follows_a_moved_snapshot_and_starts_anew_once_that_is_deleted() {
+fn the_plain_command_follows_a_moved_snapshot_and_is_refused_while_that_is_missing() {
     let mut agent = plain("a").start();
     rotate(&agent, KEY_32, KEY_24);
+    restart_with(&mut agent, KEY_32, &["-snapshot=first"]);
     restart_with(&mut agent, KEY_32, &["-snapshot=moved"]);
 
     restart_with(&mut agent, KEY_32, &[]);
@@ -152,8 +153,8 @@ fn the_plain_command_follows_a_moved_snapshot_and_starts_anew_once_that_is_delet
 
     stop(&mut agent, "TERM");
     fs::remove_dir_all(agent.file("moved")).unwrap();
-    agent.restart();
-    assert!(snapshot_path(&agent).is_dir());
+    let exit = agent.try_restart().unwrap_err();
+    assert!(exit.output.contains("mount its volume"), "{exit:?}");
 }
 
 #[test]
@@ -166,6 +167,9 @@ fn a_new_name_together_with_a_configured_path_keeps_the_rotated_key() {
     agent.set_args(flags(KEY_32, &["-snapshot=moved"]));
     agent.restart();
     assert_eq!(primary_key(&agent), fingerprint(KEY_24));
+
+    restart_with(&mut agent, KEY_32, &[]);
+    assert_eq!(primary_key(&agent), fingerprint(KEY_24));
 }
 
 #[test]
@@ -175,12 +179,14 @@ fn a_retired_key_that_no_longer_opens_the_snapshot_is_refused() {
     restart_with(&mut agent, KEY_24, &[]);
     stop(&mut agent, "TERM");
 
-    agent.set_args(flags(KEY_32, &[]));
-    let exit = agent.try_restart().unwrap_err();
-    assert!(
-        exit.output.contains("the configured key has been replaced"),
-        "{exit:?}"
-    );
+    for more in [&[][..], &["-snapshot=moved"]] {
+        agent.set_args(flags(KEY_32, more));
+        let exit = agent.try_restart().unwrap_err();
+        assert!(
+            exit.output.contains("the configured key has been replaced"),
+            "{exit:?}"
+        );
+    }
 }
 
 #[test]

@@ -88,35 +88,34 @@ impl Plan {
         path: Option<PathBuf>,
         defaults: Option<(DefaultSnapshots, &Keyring)>,
     ) -> Result<Plan, Problem> {
-        let found = defaults.map(|(snapshots, keys)| match snapshots.find(keys) {
-            Ok(None) if path.as_deref().is_some_and(snapshot::is_vacant) => {
-                let renamed = snapshots.find_under_other_name(keys)?;
-                // An agent that still runs has not been renamed.
-                Ok(renamed.filter(|path| !snapshot::is_locked(path)))
+        let default = match defaults {
+            None => None,
+            Some((snapshots, keys)) if path.as_deref().is_some_and(snapshot::is_vacant) => {
+                match find_own(&snapshots, keys)? {
+                    // An agent that still runs has not been renamed.
+                    None => find_renamed(&snapshots, keys)?.filter(|path| !snapshot::is_locked(path)),
+                    own => own,
+                }
             }
-            found => found,
-        });
-        let default = match found.transpose() {
-            Ok(found) => found.flatten(),
-            Err(error) if path.as_deref().is_some_and(snapshot::is_vacant) => {
-                return Err(error.to_string().into());
-            }
-            Err(_) => None,
+            Some((snapshots, keys)) => snapshots.find(keys).ok().flatten(),
         };
         Ok(Plan::Configured { path, default })
     }
 
     fn by_default(snapshots: DefaultSnapshots, keys: &Keyring) -> Result<Plan, Problem> {
-        if let Some(path) = snapshots.find(keys).map_err(|error| error.to_string())? {
+        if let Some(path) = find_own(&snapshots, keys)? {
             return Ok(Plan::Existing(path));
         }
-        if let Some(path) = snapshots.find_created_with(keys) {
-            return Err(retired_key_error(&path));
+        if let Some(link) = snapshots.find_broken_link() {
+            return Err(format!(
+                "the snapshot was moved, but the link {} leads to none; mount its volume, or delete the link to \
+                 start as a new member",
+                link.display()
+            )
+            .into());
         }
 
-        let renamed = snapshots
-            .find_under_other_name(keys)
-            .map_err(|error| error.to_string())?;
+        let renamed = find_renamed(&snapshots, keys)?;
         if let (None, Some(path)) = (&renamed, snapshots.find_any()) {
             warn!(
                 target: "agent",
@@ -244,13 +243,25 @@ fn binding(setup: &Setup) -> Binding {
     }
 }
 
-fn retired_key_error(snapshot: &Path) -> Problem {
-    format!(
-        "the configured key has been replaced, and no longer opens the snapshot {}; configure the cluster's current key, \
-         or delete that directory to start as a new member",
-        snapshot.display()
-    )
-    .into()
+/// The agent's default snapshot for these keys. Fails if they have created one, and have been retired since.
+fn find_own(snapshots: &DefaultSnapshots, keys: &Keyring) -> Result<Option<PathBuf>, Problem> {
+    let found = snapshots.find(keys).map_err(|error| error.to_string())?;
+    if found.is_none()
+        && let Some(path) = snapshots.find_created_with(keys)
+    {
+        return Err(format!(
+            "the configured key has been replaced, and no longer opens the snapshot {}; configure the cluster's current \
+             key. Only if the cluster uses the old key again, delete that directory",
+            path.display()
+        )
+        .into());
+    }
+    Ok(found)
+}
+
+fn find_renamed(snapshots: &DefaultSnapshots, keys: &Keyring) -> Result<Option<PathBuf>, Problem> {
+    let found = snapshots.find_under_other_name(keys);
+    found.map_err(|error| error.to_string().into())
 }
 
 fn lost_key_error(snapshot: &Path) -> Problem {

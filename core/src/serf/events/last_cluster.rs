@@ -289,7 +289,9 @@ impl LastCluster {
             // Hosts that were moved to another cluster together also find each other's IDs unchanged. So IDs count only
             // if this node and its former members are most of the live members.
             let is_majority = peer.is_full_state && old.len() >= new.len();
-            let is_reassembled = is_majority
+            // After a restart of all hosts, half is enough, so that two hosts lose no event beside two new ones.
+            let is_at_least_half = peer.is_full_state && old.len() + 1 >= new.len();
+            let is_reassembled = is_at_least_half
                 && !self.has_left_permanently
                 && history == HistoryMatch::Unknown
                 && self.has_reassembled(admission, peer);

@@ -262,6 +262,23 @@ fn no_event_is_lost_if_all_restart_and_two_new_hosts_start_first() {
 }
 
 #[test]
+fn no_event_is_lost_if_both_hosts_restart_and_two_new_hosts_start_first() {
+    in_each_world(|world| {
+        let old @ [a, b] = cluster(world, ["a", "b"]);
+        send(world, a, "v1");
+        world.crash(b);
+        send(world, a, "missed");
+        world.crash(a);
+
+        let [seed, _] = cluster(world, ["new1", "new2"]);
+        for host in old {
+            start_and_join(world, host, seed);
+        }
+        assert_delivered(world, &old, &["v1", "missed"]);
+    });
+}
+
+#[test]
 fn no_event_is_lost_if_all_restart_and_two_reinstalled_hosts_start_first() {
     in_each_world(|world| {
         let [a, b, c, d] = cluster(world, ["a", "b", "c", "d"]);
