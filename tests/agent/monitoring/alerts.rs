@@ -186,9 +186,8 @@ fn each_alert_fires_for_its_cause() {
     fires("FyrdSnapshotDegraded", "full");
 
     // Change the key only on the isolated host. Each step reports an error, because the others do not answer.
-    for step in ["install", "use"] {
-        cut.cli(&["keys", &format!("-{step}={KEY_16}")]);
-    }
+    cut.cli(&["keys", &format!("-install={KEY_16}")]);
+    cut.cli(&["keys", "-force", &format!("-use={KEY_16}")]);
     fires("FyrdKeysDiffer", "");
     drop((deaf, full, mute));
 }

@@ -31,7 +31,12 @@ fn an_upgrade_restarts_an_agent_unless_it_would_not_start_again() {
             r#"{"no such key": "in a directory that the agent does not read"}"#,
             "",
         ),
-        ("ExecReload=\nExecReload=/bin/false", "{}", ""),
+        // The snapshot's last run had a key.
+        (
+            "ExecReload=\nExecReload=/bin/false",
+            r#"{"encrypt_verify_incoming": false}"#,
+            "",
+        ),
         ("", "{}", "systemctl stop dbus.socket dbus"),
     ];
     for (lines, configuration, preparation) in table {
