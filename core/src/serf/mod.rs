@@ -1,7 +1,7 @@
 //! The Serf layer: user events, queries, tags, and the member list that users see.
 //!
-//! [`Serf`] builds on the SWIM layer, which detects joins and failures
-//! ([`crate::swim::delegate::Delegate`]) and gossips the messages of this layer. The directories `events`,
+//! `Serf` builds on the SWIM layer, which detects joins and failures
+//! (`swim::delegate::Delegate`) and gossips the messages of this layer. The directories `events`,
 //! `queries`, `members`, `keys` and `join` have one component each, which owns its state and gets the
 //! shared `Context` with each input. All other modules are shared.
 //!

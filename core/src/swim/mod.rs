@@ -1,7 +1,7 @@
 //! The SWIM layer finds out which members are alive, by probes, suspicions, gossip and push/pulls.
 //!
 //! This is SWIM (Das, Gupta and Motivala, 2002) with Lifeguard's extensions (Dadgar, Phillips and Currey, 2018), wire
-//! compatible with memberlist. [`Swim`] dispatches each message and each timer to one of these modules:
+//! compatible with memberlist. `Swim` dispatches each message and each timer to one of these modules:
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -17,8 +17,8 @@
 //! | `exchange` | how this node and a peer exchange states, at a join or for repair |
 //! | `local_health` | whether this node is isolated or slow |
 //!
-//! Each part owns its state. All parts get a [`Context`]: the time, the configuration, random numbers and
-//! timers. Packets and notifications leave through [`delegate::Delegate`].
+//! Each part owns its state. All parts get a `Context`: the time, the configuration, random numbers and
+//! timers. Packets and notifications leave through `delegate::Delegate`.
 //!
 //! | term | meaning |
 //! | --- | --- |

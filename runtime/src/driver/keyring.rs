@@ -49,7 +49,7 @@ pub enum RotationUpdate {
     /// The rotation has made progress, paused or ended.
     Progress(Progress),
     /// A [`Job::Seal`], which encrypts the new key for one host. Pass its result to
-    /// [`Handle::finish_key_job`](super::Handle::finish_key_job).
+    /// `Handle::finish_key_job`.
     Job(JobId, Job),
 }
 

@@ -57,7 +57,7 @@ impl Options {
     }
 }
 
-/// Converts a size limit to `usize`. [`Options::validation_errors`] has already rejected negative values.
+/// Converts a size limit to `usize`. `Options::validation_errors` has already rejected negative values.
 pub fn limit_to_usize(limit: i64) -> usize {
     usize::try_from(limit).unwrap_or_default()
 }
