@@ -131,6 +131,7 @@ fn the_early_check_of_the_settings_logs_no_join() {
 fn a_second_agent_names_the_first_even_if_it_has_the_same_port() {
     let first = builder("a").start();
     let second = AgentBuilder::new(Kind::Fyrd, "b")
+        .key(Some(KEY_32))
         .same_port_as(&first)
         .arg(format!("-snapshot={}", first.file("state/snapshot").display()));
 
