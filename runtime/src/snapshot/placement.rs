@@ -41,6 +41,15 @@ impl Binding {
         serde_json::from_slice(&fs::read(snapshot.join(BINDING_FILE)).ok()?).ok()
     }
 
+    /// Replaces the binding in a default snapshot that has been moved to a configured path. With the old one, another agent
+    /// at that address would take the snapshot for its own.
+    pub fn update(&self, snapshot: &Path) {
+        if Binding::read(snapshot).is_some() && self.record(snapshot).is_err() {
+            // A full disk still allows this.
+            let _ = fs::remove_file(snapshot.join(BINDING_FILE));
+        }
+    }
+
     pub(super) fn record(&self, snapshot: &Path) -> io::Result<()> {
         if Binding::read(snapshot).as_ref() == Some(self) {
             return Ok(());

@@ -150,11 +150,7 @@ fn the_plain_command_follows_a_moved_snapshot_and_is_refused_while_that_is_missi
 
     restart_with(&mut agent, KEY_32, &[]);
     assert_eq!(primary_key(&agent), fingerprint(KEY_24));
-
-    stop(&mut agent, "TERM");
-    fs::remove_dir_all(agent.file("moved")).unwrap();
-    let exit = agent.try_restart().unwrap_err();
-    assert!(exit.output.contains("mount its volume"), "{exit:?}");
+    assert_refused_while_moved_is_missing(&mut agent);
 }
 
 #[test]
@@ -168,7 +164,50 @@ fn a_new_name_together_with_a_configured_path_keeps_the_rotated_key() {
     agent.restart();
     assert_eq!(primary_key(&agent), fingerprint(KEY_24));
 
+    assert_refused_while_moved_is_missing(&mut agent);
     restart_with(&mut agent, KEY_32, &[]);
+    assert_eq!(primary_key(&agent), fingerprint(KEY_24));
+}
+
+/// Takes the directory `moved` away for some starts, and leaves the agent running from it again.
+fn assert_refused_while_moved_is_missing(agent: &mut Agent) {
+    stop(agent, "TERM");
+    fs::rename(agent.file("moved"), agent.file("unmounted")).unwrap();
+    for (args, reason) in [
+        (flags(KEY_32, &[]), "mount its volume"),
+        (flags(KEY_32, &["-snapshot=moved"]), "mount its volume"),
+        (flags(KEY_32, &["-snapshot=other"]), "mount its volume"),
+        (Vec::new(), "this agent has no key"),
+    ] {
+        agent.set_args(args);
+        let exit = agent.try_restart().expect_err(reason);
+        assert!(exit.output.contains(reason), "{exit:?}");
+    }
+    fs::rename(agent.file("unmounted"), agent.file("moved")).unwrap();
+    agent.set_args(flags(KEY_32, &["-snapshot=moved"]));
+    agent.restart();
+}
+
+#[test]
+fn another_agent_at_the_former_port_does_not_take_a_moved_snapshot() {
+    let mut agent = plain("a").start();
+    rotate(&agent, KEY_32, KEY_24);
+    restart_with(&mut agent, KEY_32, &["-snapshot=moved"]);
+    stop(&mut agent, "TERM");
+    let former = agent.change_gossip_port();
+    agent.restart();
+    stop(&mut agent, "TERM");
+
+    let current = agent.set_gossip_port(former);
+    agent.rename("b");
+    agent.set_args(flags(KEY_24, &["-snapshot=other"]));
+    agent.restart();
+    stop(&mut agent, "TERM");
+
+    agent.set_gossip_port(current);
+    agent.rename("a");
+    agent.set_args(flags(KEY_32, &["-snapshot=moved"]));
+    agent.restart();
     assert_eq!(primary_key(&agent), fingerprint(KEY_24));
 }
 

@@ -23,6 +23,8 @@ pub(crate) enum Plan {
     Configured {
         path: Option<PathBuf>,
         default: Option<PathBuf>,
+        /// Set if `default` still has the agent's former name.
+        to_rename: Option<DefaultSnapshots>,
     },
     /// The agent continues from this default snapshot.
     Existing(PathBuf),
@@ -59,12 +61,15 @@ impl Plan {
                 |reason| Ok(Plan::Unavailable(reason)),
                 |all| Plan::by_default(all, keys),
             )?
-        } else if let Some(found) = snapshots.ok().and_then(|snapshots| snapshots.find_any()) {
+        } else if let Ok(snapshots) = snapshots
+            && let Some(found) = snapshots.find_any().or_else(|| snapshots.find_broken_link())
+        {
             return Err(lost_key_error(&found));
         } else {
             Plan::Configured {
                 path: None,
                 default: None,
+                to_rename: None,
             }
         };
 
@@ -88,31 +93,33 @@ impl Plan {
         path: Option<PathBuf>,
         defaults: Option<(DefaultSnapshots, &Keyring)>,
     ) -> Result<Plan, Problem> {
+        let mut to_rename = None;
         let default = match defaults {
             None => None,
             Some((snapshots, keys)) if path.as_deref().is_some_and(snapshot::is_vacant) => {
                 match find_own(&snapshots, keys)? {
-                    // An agent that still runs has not been renamed.
-                    None => find_renamed(&snapshots, keys)?.filter(|path| !snapshot::is_locked(path)),
+                    None => {
+                        // An agent that still runs has not been renamed.
+                        let renamed =
+                            find_renamed(&snapshots, keys)?.filter(|path| !snapshot::is_locked(path));
+                        to_rename = Some(snapshots);
+                        renamed
+                    }
                     own => own,
                 }
             }
             Some((snapshots, keys)) => snapshots.find(keys).ok().flatten(),
         };
-        Ok(Plan::Configured { path, default })
+        Ok(Plan::Configured {
+            path,
+            default,
+            to_rename,
+        })
     }
 
     fn by_default(snapshots: DefaultSnapshots, keys: &Keyring) -> Result<Plan, Problem> {
         if let Some(path) = find_own(&snapshots, keys)? {
             return Ok(Plan::Existing(path));
-        }
-        if let Some(link) = snapshots.find_broken_link() {
-            return Err(format!(
-                "the snapshot was moved, but the link {} leads to none; mount its volume, or delete the link to \
-                 start as a new member",
-                link.display()
-            )
-            .into());
         }
 
         let renamed = find_renamed(&snapshots, keys)?;
@@ -133,6 +140,7 @@ impl Plan {
             Plan::Configured {
                 path: Some(path),
                 default: Some(default),
+                ..
             } if snapshot::is_vacant(path) => Some(default),
             Plan::Configured { path, .. } | Plan::New { renamed: path, .. } => path.as_deref(),
             Plan::Existing(path) => Some(path),
@@ -144,12 +152,26 @@ impl Plan {
     pub fn apply(self, setup: &Setup) -> Result<Placement, OpenError> {
         let mut placement = Placement::default();
         match (self, &setup.driver.endpoint.keyring) {
-            (Plan::Configured { path, default }, _) => {
+            (
+                Plan::Configured {
+                    path,
+                    mut default,
+                    to_rename,
+                },
+                keys,
+            ) => {
+                // The link that the move leaves must have the name under which the agent looks for it.
+                if let (Some(from), Some(snapshots), Some(keys)) = (&default, to_rename, keys) {
+                    default = Some(snapshots.rename(from, keys)?);
+                }
                 if let (Some(from), Some(to)) = (&default, &path)
                     && snapshot::is_vacant(to)
                 {
                     snapshot::relocate(from, to)?;
                     info!(target: "agent", "Moved the snapshot from {} to {}", from.display(), to.display());
+                }
+                if let Some(path) = &path {
+                    binding(setup).update(path);
                 }
                 placement.path = path;
                 placement.bypassed = default;
@@ -243,7 +265,8 @@ fn binding(setup: &Setup) -> Binding {
     }
 }
 
-/// The agent's default snapshot for these keys. Fails if they have created one, and have been retired since.
+/// The agent's default snapshot for these keys. Fails if they have created one and have been retired since, or if it
+/// has been moved to a path that is missing.
 fn find_own(snapshots: &DefaultSnapshots, keys: &Keyring) -> Result<Option<PathBuf>, Problem> {
     let found = snapshots.find(keys).map_err(|error| error.to_string())?;
     if found.is_none()
@@ -253,6 +276,16 @@ fn find_own(snapshots: &DefaultSnapshots, keys: &Keyring) -> Result<Option<PathB
             "the configured key has been replaced, and no longer opens the snapshot {}; configure the cluster's current \
              key. Only if the cluster uses the old key again, delete that directory",
             path.display()
+        )
+        .into());
+    }
+    if found.is_none()
+        && let Some(link) = snapshots.find_broken_link()
+    {
+        return Err(format!(
+            "the snapshot was moved, but the link {} leads to none; mount its volume, or delete the link to \
+                 start as a new member",
+            link.display()
         )
         .into());
     }
