@@ -52,7 +52,7 @@ impl Budget {
     /// The size that is charged is the smallest size limit that suffices, because the library does not tell the real size.
     pub fn compile(&mut self, pattern: &str) -> Result<Regex, Refusal> {
         spend(&mut self.text, pattern.len())?;
-        let rewritten = group_inner_alternatives(rewrite(pattern));
+        let rewritten = rewrite(pattern);
         let classes = pattern.matches(r"\p").count() + pattern.matches(r"\P").count();
         let classes_size = classes.saturating_mul(NAMED_CLASS_SIZE);
         let text_size = rewritten.len().saturating_mul(SIZE_PER_BYTE);
@@ -126,20 +126,6 @@ impl Filters {
         let newest = self.cached.back().ok_or(Refusal::TooMuch)?;
         Ok(&newest.regex)
     }
-}
-
-/// Turns `^a|b|c|d$` into `^a|(b|c)|d$`, which means the same. The library compiles alternatives into a trie only if all
-/// are literals, and otherwise tries each of a list of names at each position. It would dissolve a group that does not
-/// capture.
-fn group_inner_alternatives(rewritten: String) -> String {
-    let is_plain_list = !rewritten.contains(['(', '[']) && !rewritten.contains(r"\|");
-    if is_plain_list
-        && let Some((first, rest)) = rewritten.split_once('|')
-        && let Some((inner, last)) = rest.rsplit_once('|')
-    {
-        return format!("{first}|({inner})|{last}");
-    }
-    rewritten
 }
 
 fn spend(left: &mut usize, cost: usize) -> Result<(), Refusal> {
@@ -283,28 +269,6 @@ mod tests {
     }
 
     #[test]
-    fn grouping_a_list_does_not_change_what_it_matches() {
-        for pattern in [
-            "^a|b|c|d$",
-            "^a||d$",
-            r"^a\|b|c$",
-            "^[|]|b|c$",
-            "^a|(?i)b|c$",
-            "^a|b+|c.|d$",
-        ] {
-            let plain = crate::re2::compile(pattern).unwrap();
-            let grouped = Budget::for_query().compile(pattern).unwrap();
-            for text in ["", "ax", "xa", "xbx", "C", "cx", "dx", "xd", "a|b", "|", "("] {
-                assert_eq!(
-                    grouped.is_match(text),
-                    plain.is_match(text),
-                    "{pattern} on {text}"
-                );
-            }
-        }
-    }
-
-    #[test]
     fn patterns_that_take_quadratic_time_are_refused() {
         let distinct = || (0..5000).filter_map(|n| char::from_u32(0x4e00 + 2 * n));
         let classes: Vec<String> = distinct().map(|ch| format!("[a{ch}]")).collect();
@@ -322,7 +286,7 @@ mod tests {
     fn a_member_filter_can_list_1000_long_names_beside_other_patterns() {
         let name = |n: u32| format!("ip-10-1-{}-{}.eu-west-1.compute.internal", n / 250, n % 250);
         let names = Vec::from_iter((0..1000).map(|n| regex::escape(&name(n)))).join("|");
-        for pattern in [format!("^({names})$"), format!("^{names}$")] {
+        for pattern in [format!("^({names})$"), crate::re2::anchor(&names)] {
             let mut budget = Budget::for_member_filter();
             let regex = budget.compile(&pattern).unwrap();
             assert!(regex.is_match(&name(999)) && !regex.is_match(&name(1000)));

@@ -24,9 +24,13 @@ pub fn whole(pattern: &str) -> Result<Regex, String> {
     compile(&anchor(pattern))
 }
 
-/// Anchors a pattern like Serf's filters of members, without a group: `a|b` means "begins with a, or ends with b".
+/// Makes a pattern match only whole texts, so that `web|db` does not select `webhook`, as it does in Serf. A leading `*`
+/// stands for any text, which is what Serf's `^*` amounts to.
 pub fn anchor(pattern: &str) -> String {
-    format!("^{pattern}$")
+    match pattern.strip_prefix('*') {
+        Some(rest) => format!("^(?:(?s:.*){rest})$"),
+        None => format!("^(?:{pattern})$"),
+    }
 }
 
 fn build(rewritten: &str, limit: usize) -> Result<Regex, regex::Error> {
@@ -165,8 +169,7 @@ fn quote(rest: &mut PatternChars<'_>, out: &mut String) {
     out.push_str(&regex::escape(&quoted));
 }
 
-/// Rewrites an escape such as `\d`. The result is a class, which the `regex` crate accepts both inside and
-/// outside of another class.
+/// Rewrites an escape such as `\d`, to a form that the `regex` crate accepts both inside and outside of a class.
 fn escape(escaped: char, rest: &mut PatternChars<'_>, out: &mut String) {
     match escaped {
         'd' => out.push_str("[0-9]"),
@@ -175,6 +178,8 @@ fn escape(escaped: char, rest: &mut PatternChars<'_>, out: &mut String) {
         'S' => out.push_str(r"[^\t\n\f\r ]"),
         'w' => out.push_str("[0-9A-Za-z_]"),
         'W' => out.push_str("[^0-9A-Za-z_]"),
+        // The `regex` crate reads these as word boundaries.
+        '<' | '>' => out.push(escaped),
         'p' | 'P' | 'x' if rest.peek() == Some(&'{') => {
             out.extend(['\\', escaped]);
             copy_up_to('}', rest, out);
@@ -223,6 +228,9 @@ mod tests {
             (r"^[^-]$", "-", false),
             (r"^[a-]$", "-", true),
             (r"^\B$", "", true),
+            (r"^\<none\>$", "<none>", true),
+            (r"^\<none\>$", "none", false),
+            (r"^[\<\>]$", ">", true),
         ];
         for (pattern, text, matches) in cases {
             assert_eq!(
@@ -230,6 +238,23 @@ mod tests {
                 *matches,
                 "{pattern} on {text:?}"
             );
+        }
+    }
+
+    #[test]
+    fn each_alternative_of_an_anchored_pattern_matches_whole_texts() {
+        let texts = ["web", "webhook", "db", "mongodb", ""];
+        for (pattern, expected) in [
+            ("web|db", &["web", "db"][..]),
+            ("^web$|^db$", &["web", "db"]),
+            ("(?i)WEB|DB", &["web", "db"]),
+            ("*db", &["db", "mongodb"]),
+            ("*", &texts),
+            ("", &[""]),
+        ] {
+            let regex = whole(pattern).unwrap();
+            let matched = Vec::from_iter(texts.into_iter().filter(|text| regex.is_match(text)));
+            assert_eq!(matched, expected, "{pattern}");
         }
     }
 

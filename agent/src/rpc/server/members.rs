@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn member_filter_regexes_are_anchored_without_grouping_alternatives() {
+    fn member_filter_regexes_match_whole_values() {
         let members = [
             member(
                 "n1",
@@ -250,7 +250,8 @@ mod tests {
         assert_eq!(matching("", "", &[]), [1, 1]);
         assert_eq!(matching("n", "", &[]), [0, 0]);
         assert_eq!(matching("n.", "", &[]), [1, 0]);
-        assert_eq!(matching("zz|1", "", &[]), [1, 1]);
+        assert_eq!(matching("zz|1", "", &[]), [0, 0]);
+        assert_eq!(matching("zz9|n1", "", &[]), [1, 1]);
         assert_eq!(matching("", "alive", &[]), [1, 0]);
         assert_eq!(matching("", "ALIVE", &[]), [0, 0]);
         assert_eq!(matching("", "", &[("role", "w.b")]), [1, 0]);

@@ -60,7 +60,7 @@ async fn an_invalid_member_filter_regex_returns_an_error_and_keeps_the_connectio
     with_server(None, async |server: Server| {
         let mut stream = connect_and_handshake(server.addr).await;
         let refused = response(
-            "Failed to compile regex: error parsing regexp: unclosed group: `^($`",
+            "Failed to compile regex: error parsing regexp: unclosed group: `^(?:()$`",
             2,
             b"\x81\xa7Members\x90",
         );
