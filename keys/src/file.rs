@@ -4,7 +4,7 @@
 //! file.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use serde_json::error::Category;
@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use crate::key::{Key, KeyError, MAX_TEXT_LEN};
 use crate::replace::{Access, ReplaceError, leftovers, replace_bytes, retry_while_held, sweep};
 use crate::ring::{Keyring, RingError};
-use crate::text::Text;
+use crate::text::{NotText, Text, read_at_most};
 
 /// The maximum size of a keyring file. It has room for several thousand keys, far more than a keyring accepts.
 pub const MAX_FILE_LEN: u64 = 256 * 1024;
@@ -35,7 +35,10 @@ pub fn load(path: &Path) -> Result<Keyring, KeyringFileError> {
 /// Besides the JSON list that [`save`] writes, a file can hold one key on each line, as `keygen` prints them.
 /// Lines that begin with `#` are comments.
 pub fn parse(content: &[u8], path: &Path) -> Result<Keyring, KeyringFileError> {
-    let text = Text::decode(content);
+    let text = Text::decode(content).map_err(|source| KeyringFileError::NotText {
+        path: path.into(),
+        source,
+    })?;
     let keys = match parse_key_lines(&text, path)? {
         Some(keys) => keys,
         None => parse_json_keys(text.as_str(), path)?,
@@ -58,7 +61,7 @@ pub fn parse(content: &[u8], path: &Path) -> Result<Keyring, KeyringFileError> {
 #[doc(hidden)]
 pub fn describe_invalid(path: &Path) -> Option<String> {
     let content = read(path).ok().filter(|content| parse(content, path).is_err())?;
-    let text = Text::decode(&content);
+    let text = Text::decode(&content).ok()?;
     let rest = without_comments(text.as_str());
     let keys = match rest.trim_start().chars().next()? {
         _ if rest.contains('#') => vec![rest.as_str()],
@@ -138,9 +141,11 @@ pub fn tidy(path: &Path) -> Result<bool, KeyringFileError> {
     }
 
     let recovered = match load(path) {
-        Err(KeyringFileError::Json { .. } | KeyringFileError::NoKeys { .. }) => {
-            files.iter().find_map(|file| load(file).ok())
-        }
+        Err(
+            KeyringFileError::NotText { .. }
+            | KeyringFileError::Json { .. }
+            | KeyringFileError::NoKeys { .. },
+        ) => files.iter().find_map(|file| load(file).ok()),
         // The keyring may be corrupt too, and a temporary file its only intact copy.
         Err(KeyringFileError::Io { source, .. }) if source.kind() != ErrorKind::NotFound => return Ok(false),
         _ => None,
@@ -172,11 +177,13 @@ pub enum KeyringFileError {
         /// The path of the file.
         path: PathBuf,
     },
-    /// The file is encoded in UTF-16. No function returns this error, because UTF-16 is supported.
-    #[error("Failed to decode keyring file: {} is UTF-16, it must be UTF-8", path.display())]
-    Utf16 {
+    /// The file has invalid bytes.
+    #[error("Failed to decode keyring file: {}: {source}", path.display())]
+    NotText {
         /// The path of the file.
         path: PathBuf,
+        /// Where the bytes are.
+        source: NotText,
     },
     /// The file is not a JSON list of strings.
     #[error("Failed to decode keyring file: {what} at line {line} column {column} of {}", path.display())]
@@ -282,17 +289,10 @@ fn reason(error: &io::Error) -> String {
 fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringFileError> {
     fs::metadata(path).map_err(KeyringFileError::io("stat", path))?;
     let file = retry_while_held(|| File::open(path)).map_err(KeyringFileError::io("open", path))?;
-    // The buffer has room for the longest file from the start. If it grew, the old buffer would stay in
-    // memory with the keys.
-    let limit = MAX_FILE_LEN.saturating_add(1);
-    let mut text = Zeroizing::new(Vec::with_capacity(limit as usize));
-    file.take(limit)
-        .read_to_end(&mut text)
-        .map_err(KeyringFileError::io("read", path))?;
-    if text.len() as u64 > MAX_FILE_LEN {
-        return Err(KeyringFileError::TooLong { path: path.into() });
-    }
-    Ok(text)
+    read_at_most(file, MAX_FILE_LEN as usize).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => KeyringFileError::TooLong { path: path.into() },
+        _ => KeyringFileError::io("read", path)(error),
+    })
 }
 
 /// Serializes a keyring in the format of the keyring file.
@@ -569,6 +569,8 @@ mod tests {
             (to_json(&ring).to_string(), false, &ring),
             ("[\"AA".to_owned(), true, &newer),
             (String::new(), true, &newer),
+            // A file system can fill the unwritten part of a file with zeros.
+            ("[\"AA\0\0\0".to_owned(), true, &newer),
         ] {
             let (dir, path) = file_with(&content);
             let name = path.file_name().unwrap().to_str().unwrap();

@@ -270,7 +270,7 @@ impl HostKey {
     }
 
     fn parse(content: &[u8]) -> Option<HostKey> {
-        let text = Text::decode(content);
+        let text = Text::decode(content).ok()?;
         let entries = text.entries();
         let mut pair = HostKey::decode(
             entries

@@ -71,15 +71,11 @@ impl KnownHosts {
         }
 
         let content = retry_while_held(|| fs::read(path)).map_err(HostFileError::io("read", path))?;
-        let text = Text::decode(&content);
-        match text.damage() {
-            // Fail, because the next save would make the damage permanent.
-            Some(damage) => Err(HostFileError::NoList {
-                path: path.into(),
-                reason: damage.to_string(),
-            }),
-            None => Ok(KnownHosts::parse(text.as_str())),
-        }
+        let text = Text::decode(&content).map_err(|error| HostFileError::NoList {
+            path: path.into(),
+            reason: error.to_string(),
+        })?;
+        Ok(KnownHosts::parse(text.as_str()))
     }
 
     fn parse(text: &str) -> KnownHosts {

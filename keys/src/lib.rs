@@ -14,7 +14,7 @@
 //!
 //! The crate also holds the general code for private files, which the snapshot, the configuration and templates share:
 //!
-//! - [`text`] decodes text files in the encodings that editors use.
+//! - [`text`] reads text files in the encodings that editors use.
 //! - [`replace`] replaces a file so that a crash leaves either the old content or the new, and sets its permissions.
 //! - `access` reads and sets access control lists, on Windows.
 //!

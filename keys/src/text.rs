@@ -1,141 +1,123 @@
-//! Decodes text files in the encodings that editors and shells use.
+//! Reads text files in the encodings that editors and shells use.
 //!
-//! Every file that a user writes is read here: keys, configuration, profiles, tags and templates. A
-//! byte-order mark is removed, UTF-16 (which Windows PowerShell writes) becomes UTF-8, and lines end with LF.
+//! Every file that a user writes is read here: keys, configuration, profiles, tags and templates. A file is UTF-8, or
+//! UTF-16 with a byte-order mark, as Windows PowerShell writes it. The mark is removed, and lines end with LF.
 
 use std::fmt;
-use std::fs;
-use std::io;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
+use encoding_rs::{DecoderResult, UTF_8};
 use zeroize::Zeroizing;
 
-const BYTE_ORDER_MARK: char = '\u{feff}';
+use crate::replace::retry_while_held;
+
+/// The maximum size in bytes of a file that a user writes. It stops the read of an endless one, such as /dev/urandom.
+pub const TEXT_FILE_MAX: usize = 16 << 20;
 
 /// The decoded content of a file. It may hold a secret, so it is zeroized on drop.
-#[derive(Default, PartialEq, Eq)]
-pub struct Text {
-    text: Zeroizing<String>,
-    damage: Option<Damage>,
-}
+#[derive(PartialEq, Eq)]
+pub struct Text(Zeroizing<String>);
 
-/// A decoding error: the file is in a legacy code page, or is binary.
+/// A decoding error: the file is in a legacy code page, is UTF-16 without a byte-order mark, or is binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not UTF-8; save the file as UTF-8")]
-pub struct Damage {
-    /// The first line with invalid bytes, counted from 1.
+pub struct NotText {
+    /// The first line with invalid bytes or a NUL, counted from 1.
     pub line: usize,
 }
 
 impl fmt::Debug for Text {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Text({} bytes)", self.text.len())
+        write!(f, "Text({} bytes)", self.0.len())
     }
 }
 
 impl Text {
-    /// Decodes the content of a file. Invalid bytes become U+FFFD, and [`Text::damage`] reports their position.
-    pub fn decode(content: &[u8]) -> Text {
-        // The buffer has room for the longest result from the start. If it grew, the old buffer would stay in
-        // memory with the text.
-        let capacity = content.len() + content.len() / 2 + BYTE_ORDER_MARK.len_utf8();
-        let mut text = Text {
-            text: Zeroizing::new(String::with_capacity(capacity)),
-            damage: None,
-        };
-        match utf_16_decoder(content) {
-            Some(unit) => text.push_utf_16(content, unit),
-            None => text.push_utf_8(content),
-        }
-        if !text.text.contains('\n') {
-            text.end_lines_with_lf();
-        }
-        text
+    /// Reads a file or a pipe of at most [`TEXT_FILE_MAX`] bytes.
+    pub fn read(path: impl AsRef<Path>) -> io::Result<Text> {
+        Text::from_reader(retry_while_held(|| File::open(&path))?)
     }
 
-    /// The text, with U+FFFD in place of invalid bytes.
+    /// Like [`Text::read`], for input that is open.
+    pub fn from_reader(input: impl Read) -> io::Result<Text> {
+        let content = read_at_most(input, TEXT_FILE_MAX)?;
+        Text::decode(&content).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+    }
+
+    /// Decodes the content of a file.
+    pub fn decode(content: &[u8]) -> Result<Text, NotText> {
+        // The decoder switches to UTF-16 if the byte-order mark says so.
+        let mut decoder = UTF_8.new_decoder();
+        // A buffer that grows would leave a copy of the text in memory.
+        let capacity = decoder.max_utf8_buffer_length_without_replacement(content.len());
+        let mut text = Text(Zeroizing::new(String::with_capacity(capacity.unwrap_or(0))));
+        let (result, _) = decoder.decode_to_string_without_replacement(content, &mut text.0, true);
+        text.end_lines_with_lf();
+
+        let valid = text.0.split('\0').next().unwrap_or_default();
+        if result == DecoderResult::InputEmpty && valid.len() == text.0.len() {
+            return Ok(text);
+        }
+        let line = 1 + valid.matches('\n').count();
+        Err(NotText { line })
+    }
+
+    /// The decoded text.
     pub fn as_str(&self) -> &str {
-        &self.text
-    }
-
-    /// The position of the first invalid bytes, or `None` if there are none. Never write a damaged text back to its
-    /// file.
-    pub fn damage(&self) -> Option<Damage> {
-        self.damage
-    }
-
-    /// The text if it is valid, otherwise the position of the first invalid bytes.
-    pub fn whole(self) -> Result<Zeroizing<String>, Damage> {
-        self.damage.map_or(Ok(self.text), Err)
+        &self.0
     }
 
     /// The non-empty lines, without surrounding quotes. Lines that begin with `#` are skipped as comments, unless the
     /// file has no other lines.
     pub fn entries(&self) -> Vec<&str> {
-        let lines = self.text.lines().map(str::trim);
+        let lines = self.0.lines().map(str::trim);
         let lines = lines.filter(|line| !line.is_empty());
         let (comments, entries): (Vec<&str>, Vec<&str>) = lines.partition(|line| line.starts_with('#'));
         let entries = if entries.is_empty() { comments } else { entries };
         entries.into_iter().map(without_quotes).collect()
     }
 
-    fn push_utf_8(&mut self, content: &[u8]) {
-        for chunk in content.utf8_chunks() {
-            for character in chunk.valid().chars() {
-                self.push(character);
-            }
-            if !chunk.invalid().is_empty() {
-                self.push_damaged();
-            }
-        }
-    }
-
-    fn push_utf_16(&mut self, content: &[u8], unit: fn([u8; 2]) -> u16) {
-        let (pairs, rest) = content.as_chunks::<2>();
-        for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
-            match character {
-                Ok(character) => self.push(character),
-                Err(_) => self.push_damaged(),
-            }
-        }
-        if !rest.is_empty() {
-            self.push_damaged();
-        }
-    }
-
-    fn push(&mut self, character: char) {
-        if character == BYTE_ORDER_MARK && self.text.is_empty() {
-            return;
-        }
-        if character == '\n' && self.text.ends_with('\r') {
-            self.text.pop();
-        }
-        self.text.push(character);
-    }
-
-    /// Ends lines with LF if each line ends with CR, as some programs write them on a Mac.
+    /// Replaces CRLF by LF. In a text without any LF, as some programs write it on a Mac, each CR ends a line.
     fn end_lines_with_lf(&mut self) {
         // The text is changed in place, so that no copy stays in memory.
-        let mut bytes = std::mem::take(&mut *self.text).into_bytes();
-        for byte in bytes.iter_mut().filter(|byte| **byte == b'\r') {
-            *byte = b'\n';
+        let mut bytes = std::mem::take(&mut *self.0).into_bytes();
+        let has_lf = bytes.contains(&b'\n');
+        let mut kept = 0;
+        for at in 0..bytes.len() {
+            bytes[kept] = match bytes[at] {
+                b'\r' if bytes.get(at + 1) == Some(&b'\n') => continue,
+                b'\r' if !has_lf => b'\n',
+                other => other,
+            };
+            kept += 1;
         }
-        *self.text = String::from_utf8(bytes).unwrap_or_default();
-    }
-
-    fn push_damaged(&mut self) {
-        let line = || 1 + self.text.matches('\n').count();
-        self.damage = self.damage.or_else(|| Some(Damage { line: line() }));
-        self.text.push(char::REPLACEMENT_CHARACTER);
+        bytes.truncate(kept);
+        *self.0 = String::from_utf8(bytes).unwrap_or_default();
     }
 }
 
-/// Reads a text file, as [`fs::read_to_string`] does, in any encoding that [`Text::decode`] knows.
-pub fn read(path: &Path) -> io::Result<String> {
-    let content = Zeroizing::new(fs::read(path)?);
-    let text = Text::decode(&content).whole();
-    text.map(|mut text| std::mem::take(&mut *text))
-        .map_err(|damage| io::Error::new(io::ErrorKind::InvalidData, damage))
+/// Reads all of `input`, and leaves no copy of it in memory. More than `limit` bytes are an error of the kind
+/// [`ErrorKind::FileTooLarge`].
+pub fn read_at_most(mut input: impl Read, limit: usize) -> io::Result<Zeroizing<Vec<u8>>> {
+    const FIRST_CAPACITY: usize = 4096;
+
+    let mut content = Zeroizing::new(Vec::new());
+    while content.len() <= limit {
+        // A vector that grows by itself does not zeroize its old buffer.
+        let capacity = (2 * content.len()).max(FIRST_CAPACITY).min(limit + 1);
+        let mut larger = Zeroizing::new(Vec::with_capacity(capacity));
+        larger.extend_from_slice(&content);
+        content = larger;
+
+        let room = capacity - content.len();
+        if input.by_ref().take(room as u64).read_to_end(&mut content)? < room {
+            return Ok(content);
+        }
+    }
+    let message = format!("it is longer than {limit} bytes");
+    Err(io::Error::new(ErrorKind::FileTooLarge, message))
 }
 
 /// Pairs of quotes that shells, spreadsheets and word processors put around a text.
@@ -155,27 +137,24 @@ pub fn without_quotes(text: &str) -> &str {
     QUOTES.iter().find_map(inner).map_or(text, str::trim)
 }
 
-/// Detects UTF-16, and returns the function that decodes a code unit. Without a byte-order mark, the zero byte of the
-/// first character gives the byte order.
-fn utf_16_decoder(content: &[u8]) -> Option<fn([u8; 2]) -> u16> {
-    match content {
-        [0xff, 0xfe, ..] | [1..=u8::MAX, 0, ..] => Some(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=u8::MAX, ..] => Some(u16::from_be_bytes),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+
+    fn decoded(content: &[u8]) -> Result<String, NotText> {
+        Text::decode(content).map(|text| text.as_str().to_owned())
+    }
+
+    fn utf_16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(bytes).collect()
+    }
 
     #[test]
     fn all_encodings_and_line_endings_decode_to_the_same_text() {
         let text = "{\"node\": \"Zürich 🏔\"}\nend";
         let windows = text.replace('\n', "\r\n");
-        let utf_16 = |text: &str, bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
-            text.encode_utf16().flat_map(bytes).collect()
-        };
         let marked = format!("\u{feff}{windows}");
 
         for content in [
@@ -185,31 +164,30 @@ mod tests {
             marked.as_bytes().to_vec(),
             utf_16(&marked, u16::to_le_bytes),
             utf_16(&marked, u16::to_be_bytes),
-            utf_16(text, u16::to_le_bytes),
-            utf_16(text, u16::to_be_bytes),
         ] {
-            let read = Text::decode(&content);
-            assert_eq!((read.as_str(), read.damage()), (text, None), "{content:?}");
+            assert_eq!(decoded(&content).unwrap(), text, "{content:?}");
         }
 
-        assert_eq!(Text::decode(b""), Text::default());
-        assert_eq!(Text::decode(b"a\rb\r\r\n\r").as_str(), "a\rb\r\n\r");
+        assert_eq!(decoded(b"").unwrap(), "");
+        assert_eq!(decoded(b"a\rb\r\r\n\r").unwrap(), "a\rb\r\n\r");
     }
 
     #[test]
-    fn a_legacy_code_page_is_noticed_with_its_line() {
-        let cp1252 = b"\r\ncity: Z\xfcrich\nstreet: Stra\xdfe";
-        let read = Text::decode(cp1252);
-        assert_eq!(read.as_str(), "\ncity: Z\u{fffd}rich\nstreet: Stra\u{fffd}e");
-        assert_eq!(read.damage(), Some(Damage { line: 2 }));
-        assert_eq!(read.whole(), Err(Damage { line: 2 }));
-
-        // Half a code unit, and half a surrogate pair.
-        for utf_16 in [&b"\xff\xfea\0b"[..], b"\xff\xfea\0\x00\xd8"] {
-            assert_eq!(Text::decode(utf_16).damage(), Some(Damage { line: 1 }));
+    fn invalid_bytes_and_nuls_are_refused_with_their_line() {
+        let table: [(&[u8], usize); 7] = [
+            (b"\r\ncity: Z\xfcrich\nstreet: Stra\xdfe", 2),
+            (b"a\rb\r\xfc", 3),
+            (b"a\nb\0\n\xfc", 2),
+            // Half a code unit, and half a surrogate pair.
+            (b"\xff\xfea\0b", 1),
+            (b"\xff\xfea\0\x00\xd8", 1),
+            (&utf_16("{}", u16::to_le_bytes), 1),
+            (&utf_16("{}", u16::to_be_bytes), 1),
+        ];
+        for (content, line) in table {
+            assert_eq!(decoded(content), Err(NotText { line }), "{content:?}");
         }
-        let sent = "a\u{fffd}b";
-        assert_eq!(Text::decode(sent.as_bytes()).damage(), None);
+        assert!(decoded("a\u{fffd}b".as_bytes()).is_ok());
     }
 
     #[test]
@@ -226,44 +204,53 @@ mod tests {
             (" \n", &[]),
         ];
         for (text, expected) in table {
-            assert_eq!(Text::decode(text.as_bytes()).entries(), expected, "{text:?}");
+            assert_eq!(
+                Text::decode(text.as_bytes()).unwrap().entries(),
+                expected,
+                "{text:?}"
+            );
         }
     }
 
     #[test]
-    fn reading_a_file_refuses_damaged_text() {
+    fn reading_a_file_decodes_it_or_says_why_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         fs::write(&path, b"\xff\xfea\0\r\0\n\0").unwrap();
-        assert_eq!(read(&path).unwrap(), "a\n");
+        assert_eq!(Text::read(&path).unwrap().as_str(), "a\n");
         fs::write(&path, b"a\n\xe4").unwrap();
-        let error = read(&path).unwrap_err();
+        let error = Text::read(&path).unwrap_err();
         assert_eq!(error.to_string(), "line 2 is not UTF-8; save the file as UTF-8");
         assert_eq!(
-            read(&dir.path().join("b")).unwrap_err().kind(),
-            io::ErrorKind::NotFound
+            Text::read(dir.path().join("b")).unwrap_err().kind(),
+            ErrorKind::NotFound
         );
+    }
+
+    #[test]
+    fn input_is_read_up_to_its_limit_and_refused_beyond() {
+        for limit in [0, 4095, 4096, 8192, 10_000] {
+            let content: Vec<u8> = (0..limit).map(|at| at as u8).collect();
+            assert_eq!(*read_at_most(&content[..], limit).unwrap(), content);
+            let endless = read_at_most(io::repeat(b'a'), limit).unwrap_err();
+            assert_eq!(endless.kind(), ErrorKind::FileTooLarge);
+        }
     }
 
     #[test]
     fn debug_output_shows_only_the_length_of_a_text() {
-        assert_eq!(format!("{:?}", Text::decode(b"secret")), "Text(6 bytes)");
+        assert_eq!(format!("{:?}", Text::decode(b"secret").unwrap()), "Text(6 bytes)");
     }
 
-    /// A buffer that grows doubles, and leaves a copy of the secret in memory.
     #[test]
     fn the_buffer_fits_the_text_that_expands_most() {
-        let text = format!("{BYTE_ORDER_MARK}{}", "€".repeat(100));
-        let content: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let decoded = Text::decode(&content).text;
-        assert!((300..320).contains(&decoded.capacity()), "{}", decoded.capacity());
+        let text = "€".repeat(100);
+        let content = utf_16(&format!("\u{feff}{text}"), u16::to_le_bytes);
+        assert_eq!(decoded(&content).unwrap(), text);
     }
 
     #[test]
     fn a_byte_order_mark_is_removed_only_at_the_start() {
-        assert_eq!(
-            Text::decode("\u{feff}a\u{feff}b".as_bytes()).as_str(),
-            "a\u{feff}b"
-        );
+        assert_eq!(decoded("\u{feff}a\u{feff}b".as_bytes()).unwrap(), "a\u{feff}b");
     }
 }

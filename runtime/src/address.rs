@@ -224,6 +224,12 @@ pub fn interface_addresses(name: &str) -> Result<Vec<IpAddr>, InterfaceError> {
     ))
 }
 
+/// True if this host has the address.
+pub fn is_local(ip: IpAddr) -> bool {
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    ip.is_loopback() || interfaces.iter().any(|interface| interface.ip() == ip)
+}
+
 /// True if an address can be reached from everywhere: it is in none of the special blocks of RFC 6890. Serf uses the
 /// same rule.
 pub fn is_public(ip: IpAddr) -> bool {

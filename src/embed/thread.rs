@@ -1,6 +1,5 @@
 //! The thread that runs the agent of a program.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +7,8 @@ use fyrd_core::endpoint::{Config, NatMode};
 use fyrd_core::node::{Input, NodeConfig};
 use fyrd_core::serf::{Event, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
-use fyrd_keys::{Keyring, text};
+use fyrd_keys::Keyring;
+use fyrd_keys::text::Text;
 use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::sync::{mpsc, oneshot};
@@ -434,6 +434,6 @@ fn read_profile(name: &str) -> Result<Profile, Error> {
             "unknown profile '{name}'; use lan, wan, local, or a .toml file"
         )));
     }
-    let content = text::read(Path::new(name)).map_err(|error| refused(format!("{name}: {error}")))?;
-    Profile::parse(name, &content).map_err(|error| refused(error.to_string()))
+    let content = Text::read(name).map_err(|error| refused(format!("{name}: {error}")))?;
+    Profile::parse(name, content.as_str()).map_err(|error| refused(error.to_string()))
 }

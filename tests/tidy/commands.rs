@@ -13,7 +13,8 @@ This page has the same content as `fyrd COMMAND -help` and `man fyrd-COMMAND`, e
 in [Configuration](configuration.md).
 
 Flags take one dash or two, and a value after `=` or a space. Boolean flags need the `=`, as in `-coalesce=false`. Put
-flags before arguments. As in Serf, errors are printed to standard output, and the exit code is 1 unless the command
+flags before arguments, and `--` before an argument that looks like a flag.
+As in Serf, errors are printed to standard output, and the exit code is 1 unless the command
 says otherwise.
 
 | command | purpose |

@@ -35,7 +35,8 @@ For completion and validation in your editor, point the `$schema` key at the JSO
 
 ## Sources and precedence
 
-- **Config files** are JSON, in UTF-8 or UTF-16. `-config-file=PATH` loads one file. `-config-dir=PATH` loads all
+- **Config files** are JSON, in UTF-8, or in UTF-16 with a byte-order mark. An empty file, text after the object, and a key
+  with two values are errors. `-config-file=PATH` loads one file. `-config-dir=PATH` loads all
   `.json` files in a directory, in alphabetical order, except the `tags_file`. Both flags accept a file or a directory.
 - **Environment variables** are named after the flag, or after the key if there is no flag, in uppercase and with the
   prefix `FYRD_`: `FYRD_RETRY_JOIN`, `FYRD_RPC_AUTH`. The exception is `FYRD_ENCRYPT_KEY`. Separate multiple values

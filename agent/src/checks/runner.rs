@@ -63,8 +63,8 @@ pub struct Checks {
 struct Shared {
     /// The node's name.
     name: String,
-    /// The Unix socket for commands to the agent, as `unix:PATH`.
-    rpc_socket: Option<String>,
+    /// The agent's RPC address, if commands do not find it by themselves.
+    rpc_address: Option<String>,
     /// The node's tags.
     tags: RefCell<Tags>,
     /// Counts first results and changes of state.
@@ -113,13 +113,12 @@ pub struct Report {
 }
 
 impl Checks {
-    /// Creates an empty set of checks for a node with this name and these tags. `rpc_socket` is the agent's Unix socket
-    /// for commands, as `unix:PATH`, if it has one.
-    pub fn new(name: String, rpc_socket: Option<String>, tags: Tags) -> Checks {
+    /// Creates an empty set of checks for a node with this name and these tags.
+    pub fn new(name: String, rpc_address: Option<String>, tags: Tags) -> Checks {
         Checks {
             shared: Rc::new(Shared {
                 name,
-                rpc_socket,
+                rpc_address,
                 tags: RefCell::new(tags),
                 changes: watch::Sender::new(0),
                 is_booting: Cell::new(false),
@@ -306,7 +305,7 @@ impl Shared {
     /// token of the RPC port, but checks do not.
     fn variables(&self) -> Vec<(String, String)> {
         let mut variables = environment::node_variables(&self.name, &self.tags.borrow());
-        variables.extend(environment::rpc_addr_variable(self.rpc_socket.as_deref()));
+        variables.extend(environment::rpc_addr_variable(self.rpc_address.as_deref()));
         variables
     }
 }

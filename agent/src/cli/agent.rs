@@ -4,13 +4,12 @@ use std::ffi::OsString;
 
 use clap::{Arg, Command};
 
-use super::flags::stray::StrayArgument;
-use super::flags::{self, Flags, joined, mistyped_keys};
+use super::flags::{self, Flags};
 use super::help::Page;
 use super::{Failure, Terminal, suggest_flag, tilde, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
-use crate::daemon::config::options::{self, Entry, OptionKind, Options};
+use crate::daemon::config::options::{self, EmbeddedSetting, Entry, OptionKind, Options};
 use crate::daemon::log::console::{Level, format_for_stdout};
 use crate::hidden_keys::hide_keys;
 use fyrd_runtime::problem::Problem;
@@ -74,9 +73,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let text = hide_keys(&format!("==> Error: {problem}"));
         Failure::error(format_for_stdout(Level::Err, &text))
     };
-    mistyped_keys::reject_if_taken_as_value(&define(), words).map_err(refuse)?;
 
-    let flags = match flags::parse(define(), words) {
+    let flags = match flags::parse_leading(define(), words) {
         Ok(flags) => flags,
         Err(error) => {
             let hint = if terminal.shows_hints() {
@@ -99,18 +97,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
     };
 
-    let stray = StrayArgument::find(words, &flags);
-    if let Some(stray) = &stray {
-        if let Some(reason) = stray.refusal() {
-            return Err(refuse(reason.into()));
-        }
-        terminal.help(&format!("Warning: {}\n", stray.warning()));
-    }
+    flags.refuse_arguments(define, words).map_err(refuse)?;
 
     tilde::check_flags(terminal, &flags, &["config-file", "config-dir"]);
     let paths = paths(&flags, daemon::config::variables::env_var);
-    let mut options = options(&flags).map_err(refuse)?;
-    note_missed_keys(&mut options, words, stray.as_ref());
+    let options = options(&flags).map_err(refuse)?;
     // The agent is long-lived, so free the parsed flags.
     drop(flags);
 
@@ -152,20 +143,12 @@ pub(super) fn options(flags: &Flags) -> Result<Options, Problem> {
             entry.reject_empty_key(&name, text)?;
             entry.parse_into(&mut options, &name, text)?;
         }
+        for (name, value) in flags.given().iter().filter(|(name, _)| name == entry.flag) {
+            let found = EmbeddedSetting::in_values(entry, &format!("-{name}"), &[value]);
+            options.embedded_settings.extend(found);
+        }
     }
     Ok(options)
-}
-
-/// Records the key settings among the arguments that have no effect. What follows from them depends on whether any
-/// source gives a key.
-pub(super) fn note_missed_keys(options: &mut Options, words: &[OsString], stray: Option<&StrayArgument<'_>>) {
-    options.ignored_key_flag = stray.and_then(StrayArgument::error_unless_encrypted);
-    let searched = match stray {
-        // An ignored key flag has a more precise error.
-        Some(stray) if stray.key_flag.is_some() => stray.before,
-        _ => words,
-    };
-    options.embedded_settings = joined::embedded_settings(searched);
 }
 
 #[cfg(test)]
@@ -312,6 +295,21 @@ mod tests {
         assert_eq!(shown, flags);
         for entry in options::TABLE.iter().filter(|entry| entry.is_reloadable) {
             assert!(description.contains(entry.key), "{}", entry.key);
+        }
+    }
+
+    #[test]
+    fn an_encryption_flag_swallowed_by_an_escaped_quote_is_found() {
+        for (word, is_found) in [
+            (r#"-handler-dir=C:\dir" -encrypt=kW9qBzL3yXv0T2mN8sRdGg=="#, true),
+            (r#"-snapshot=C:\a b" -rejoin --keyring-file ring"#, true),
+            (r#"-event-handler="C:\a b\backup.exe" -encrypt"#, false),
+            (r#"-handler-dir=C:\dir" -rejoin"#, false),
+        ] {
+            let settings = options(&parse(&[word])).unwrap().embedded_settings;
+            let error = settings.iter().find_map(EmbeddedSetting::error_without_key);
+            assert_eq!(error.is_some(), is_found, "{word}");
+            assert!(error.is_none_or(|error| error.contains("remove that backslash") == cfg!(windows)));
         }
     }
 }

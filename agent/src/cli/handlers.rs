@@ -70,10 +70,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         Some("run") if (2..=3).contains(&words.len()) => {
             let name = rpc::utf8_argument(&words[1])?;
             let payload = rpc::payload(words.get(2));
-            let event = flags.string("event");
-            let of = flags.string("of");
             rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-                test_handler(terminal, &mut client, &name, event, of, payload.clone()).await
+                test_handler(terminal, &mut client, &name, &flags, payload.clone()).await
             })
         }
         Some("run") => Err(Failure::Usage(Some(
@@ -155,10 +153,11 @@ async fn test_handler(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     name: &str,
-    event: Option<&str>,
-    of: Option<&str>,
+    flags: &flags::Flags,
     payload: Vec<u8>,
 ) -> Result<(), Failure> {
+    let event = flags.string("event");
+    let of = flags.string("of");
     let handlers = fetch_handlers(client).await?;
     let Some(handler) = handlers.iter().find(|handler| handler.name == name) else {
         return Err(Failure::error(format!(
@@ -217,7 +216,9 @@ async fn test_handler(
         },
     };
 
-    let variables = environment::variables(&event, &own_name, &tags);
+    let mut variables = environment::variables(&event, &own_name, &tags);
+    let address = flags.string("rpc-addr");
+    variables.extend(address.map(|address| ("SERF_RPC_ADDR".to_owned(), address.to_owned())));
     execute(&handler.command, variables, &environment::standard_input(&event))
 }
 

@@ -25,7 +25,7 @@ pub(super) fn define() -> Command {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let flags = flags::parse(define(), words)?;
+    let flags = flags::parse_only_flags(define, words)?;
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let stats = rpc::stats(&mut client).await?;
         Format::of(&flags)?.print(terminal, &stats, || text(&stats))

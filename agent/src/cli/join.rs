@@ -29,14 +29,13 @@ pub(super) fn define() -> Command {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let flags = flags::parse(define(), words)?;
-    if flags.words().is_empty() {
+    let (flags, words) = flags::parse_interspersed(define, words)?;
+    if words.is_empty() {
         return Err(Failure::Usage(Some(
             "At least one address to join must be specified.",
         )));
     }
-    let addresses: Vec<String> = flags
-        .words()
+    let addresses: Vec<String> = words
         .iter()
         .map(|word| rpc::utf8_argument(word))
         .collect::<Result<_, _>>()?;

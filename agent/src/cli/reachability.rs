@@ -45,7 +45,7 @@ pub(super) fn define() -> Command {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let flags = flags::parse(define(), words)?;
+    let flags = flags::parse_only_flags(define, words)?;
     let wait = Wait::of(&flags)?;
     let format = Format::of(&flags)?;
     rpc::with_agent(&flags, terminal, async |terminal, client| {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::Read;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -17,7 +16,7 @@ use crate::rpc::types::Member;
 use crate::templates::{Entry, View, render};
 use fyrd_core::node::memory::MemberRecord;
 use fyrd_core::serf::tags;
-use fyrd_keys::text;
+use fyrd_keys::text::Text;
 
 pub(super) fn define() -> Command {
     Command::new("render")
@@ -112,8 +111,8 @@ fn show(terminal: &mut Terminal<'_>, flags: &Flags, template: &Path, view: &View
         return Ok(());
     };
 
-    let old = match text::read(Path::new(target)) {
-        Ok(old) => old,
+    let old = match Text::read(target) {
+        Ok(old) => old.as_str().to_owned(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(read_error(target, &error)),
     };
@@ -125,15 +124,12 @@ fn show(terminal: &mut Terminal<'_>, flags: &Flags, template: &Path, view: &View
 }
 
 fn read(path: &str) -> Result<String, Failure> {
-    if path != "-" {
-        return text::read(Path::new(path)).map_err(|error| read_error(path, &error));
-    }
-    let mut bytes = Vec::new();
-    let read = std::io::stdin().read_to_end(&mut bytes);
-    read.map_err(|error| read_error("standard input", &error))?;
-    let text = text::Text::decode(&bytes).whole();
-    text.map(|text| text.to_string())
-        .map_err(|error| Failure::error(format!("Error reading standard input: {error}")))
+    let (name, text) = match path {
+        "-" => ("standard input", Text::from_reader(std::io::stdin())),
+        _ => (path, Text::read(path)),
+    };
+    let text = text.map_err(|error| read_error(name, &error))?;
+    Ok(text.as_str().to_owned())
 }
 
 fn read_error(path: &str, error: &std::io::Error) -> Failure {

@@ -16,11 +16,9 @@ use zeroize::Zeroizing;
 use super::flags::{self, Flags};
 use super::{Failure, Terminal, systemd, tilde};
 use crate::rpc::client::{Client, ClientError, DIAL_AND_WRITE_TIMEOUT};
-use crate::rpc::dial::{ADMIN_SOCKET, DialError, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX, dial};
+use crate::rpc::dial::{ADMIN_SOCKET, DEFAULT_ADDRESS, DialError, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX, dial};
 use crate::rpc::stats::{self, Stats};
 use fyrd_runtime::problem::Problem;
-
-const DEFAULT_ADDRESS: &str = "127.0.0.1:7373";
 
 /// The default timeout for requests that the agent can answer at once.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -33,7 +33,7 @@ pub(super) fn define() -> Command {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let flags = flags::parse(define(), words)?;
+    let flags = flags::parse_only_flags(define, words)?;
     let set = flags.list("set");
     let delete = flags.list("delete");
     if set.is_empty() && delete.is_empty() {

@@ -4,10 +4,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-use super::flags::stray::StrayArgument;
-use super::flags::{self, joined, mistyped_keys};
-use super::{Failure, Terminal, agent, process_list, rpc, tilde};
-use crate::daemon::config::options::EmbeddedSetting;
+use super::{Failure, Terminal, agent, flags, process_list, rpc, tilde};
 use crate::daemon::config::schema::schema;
 use crate::daemon::log::console::{Level, format_for_stdout};
 use crate::daemon::validate;
@@ -62,45 +59,21 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
     };
 
-    mistyped_keys::reject_if_taken_as_value(&define(), &words).map_err(rpc::failed("error"))?;
-    let flags = flags::parse(define(), &words)?;
+    let flags = flags::parse_leading(define(), &words)?;
+    flags
+        .refuse_arguments(define, &words)
+        .map_err(|problem| Failure::error(format_for_stdout(Level::Err, &format!("error: {problem}"))))?;
     if flags.is_set(SCHEMA_FLAG) {
         let text = serde_json::to_string_pretty(&schema()).map_err(|e| Failure::error(e.to_string()))?;
         terminal.line(text);
         return Ok(());
     }
 
-    let stray = StrayArgument::find(&words, &flags);
-    if let Some(stray) = &stray {
-        if let Some(reason) = stray.refusal() {
-            return Err(Failure::error(format!("error: {reason}")));
-        }
-        let text = format!("{stray} is not a flag; an agent would ignore it and all later arguments");
-        if main_pid.is_none() {
-            if let Some(advice) = stray.dash_advice() {
-                terminal.help(&format!("{advice}\n"));
-            }
-            if let Some(key_flag) = stray.key_flag {
-                terminal.help(&format!(
-                    "-{key_flag} would be ignored, so an agent without another key refuses to start\n"
-                ));
-            } else if let Some(reason) = joined::embedded_settings(&words)
-                .iter()
-                .find_map(EmbeddedSetting::error_without_key)
-            {
-                terminal.help(&format!("An agent without another key would report: {reason}\n"));
-            }
-            return Err(Failure::error(format!("error: {text}")));
-        }
-        terminal.line(format_for_stdout(Level::Warn, &format!("warning: {text}")));
-    }
-
     tilde::check_flags(terminal, &flags, &["config-file", "config-dir"]);
     let paths = agent::paths(&flags, variable);
-    let mut options = agent::options(&flags)
+    let options = agent::options(&flags)
         .map_err(hide_keys_in)
         .map_err(rpc::failed("error"))?;
-    agent::note_missed_keys(&mut options, &words, stray.as_ref());
     let findings = validate::validate(&paths, &environment, &options);
 
     let warn = |terminal: &mut Terminal<'_>, warning: &str| {

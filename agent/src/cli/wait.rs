@@ -55,7 +55,7 @@ pub(super) fn define() -> Command {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let flags = flags::parse(define(), words)?;
+    let flags = flags::parse_only_flags(define, words)?;
     let condition = Condition::of(&flags)?;
     let max_wait = match flags
         .duration("timeout")

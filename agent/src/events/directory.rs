@@ -261,6 +261,8 @@ enum IgnoreReason {
     NoEvent,
     #[error("no event triggers it, although {0}")]
     MisplacedHeader(MisplacedHeaderLine),
+    #[error("{0}. Without that line, the handler would run more often than intended")]
+    IgnoredCondition(MisplacedHeaderLine),
     #[error("{0}")]
     InvalidHeader(DefinitionError),
     #[error("it cannot be read: {}", go::os_error(.0))]
@@ -348,6 +350,10 @@ fn read_file(path: &Path, headers: &mut HeaderCache) -> Result<Option<HandlerSpe
             Some(line) => Err(IgnoreReason::MisplacedHeader(line)),
             None => Err(IgnoreReason::NoEvent),
         };
+    }
+
+    if let Some(line) = misplaced.iter().find(|line| line.restricts) {
+        return Err(IgnoreReason::IgnoredCondition(line.clone()));
     }
 
     let mut spec = HandlerSpec::from_file(path, definition).map_err(IgnoreReason::InvalidHeader)?;
@@ -545,16 +551,12 @@ mod tests {
                 "line 4 has fyrd-on; it must be a comment before the first line of code",
             ),
             (
-                "\u{feff}#!/bin/sh\n# fyrd-on: user\n",
-                "line 2 has fyrd-on; that line does not work after a byte-order mark",
-            ),
-            (
                 "#!/bin/sh\n# Fyrd-On: user\n",
-                "line 2 has fyrd-on; it must have the form '# fyrd-on: EVENT'",
+                "line 2 has fyrd-on; it must have the form '# fyrd-KEY: VALUE'",
             ),
             (
                 "#!/bin/sh\n# fyrd_on = user\n",
-                "line 2 has fyrd-on; it must have the form '# fyrd-on: EVENT'",
+                "line 2 has fyrd-on; it must have the form '# fyrd-KEY: VALUE'",
             ),
             (
                 "#!/bin/sh\r# fyrd-on: user\r",
@@ -566,7 +568,7 @@ mod tests {
             ),
             (
                 "# Fyrd-On: user",
-                "line 1 has fyrd-on; it must have the form '# fyrd-on: EVENT'",
+                "line 1 has fyrd-on; it must have the form '# fyrd-KEY: VALUE'",
             ),
             (
                 &long,
@@ -609,13 +611,13 @@ mod tests {
             directory,
             "user",
             0o755,
-            "# fyrd-once: yes\nset -eu\n# fyrd-at: role=web\n",
+            "# fyrd-once: yes\nset -eu\n# fyrd-timeout: 1m\n# fyrd-at is not needed here\n",
         );
         let handler = HandlerDirectory::read(directory).unwrap().handlers.remove(0);
         assert_eq!(handler.name, "user");
         assert_eq!(handler.file, Some(directory.join("user")));
         let warning = handler.warning.unwrap();
-        assert!(warning.contains("user: line 3 has fyrd-at"), "{warning}");
+        assert!(warning.contains("user: line 3 has fyrd-timeout"), "{warning}");
 
         let line = "\n# fyrd-once: yes\n";
         write_file(

@@ -40,6 +40,9 @@ pub enum DefinitionError {
     /// A key that does not exist.
     #[error("unknown key '{0}'; valid keys are on, of, at, once, timeout and about")]
     UnknownKey(String),
+    /// A key that a header has twice.
+    #[error("fyrd-{0} has two different values; keep one line")]
+    RepeatedKey(String),
     /// An event that does not exist.
     #[error(
         "unknown event '{0}'; valid events are member-join, member-leave, member-failed, member-update, member-reap, \
@@ -67,7 +70,7 @@ impl DefinitionError {
     /// The name of the key that is wrong.
     fn key(&self) -> &str {
         match self {
-            DefinitionError::UnknownKey(key) => key,
+            DefinitionError::UnknownKey(key) | DefinitionError::RepeatedKey(key) => key,
             DefinitionError::UnknownEvent(_) => "on",
             DefinitionError::InvalidValue { key, .. } => key,
             DefinitionError::OfWithNonMemberEvent => "of",
@@ -173,7 +176,7 @@ impl RawDefinition {
         Ok((given.needed("command")?, definition))
     }
 
-    /// Sets a key to the value from a header line. Fails if the key is unknown.
+    /// Sets a key to the value from a header line. Fails if the key is unknown, or has another value.
     pub(super) fn set(&mut self, key: &str, value: &str) -> Result<(), DefinitionError> {
         let field = match key {
             "on" => &mut self.on,
@@ -184,7 +187,10 @@ impl RawDefinition {
             "about" => &mut self.about,
             _ => return Err(DefinitionError::UnknownKey(key.to_owned())),
         };
-        *field = Some(value.to_owned());
+        // A description may take several lines.
+        if field.replace(value.to_owned()).is_some_and(|old| old != value) && key != "about" {
+            return Err(DefinitionError::RepeatedKey(key.to_owned()));
+        }
         Ok(())
     }
 

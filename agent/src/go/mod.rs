@@ -4,14 +4,10 @@ mod json;
 mod number;
 pub(crate) mod printable;
 mod quote;
-mod repeated;
 mod time;
-mod value;
 
 pub use fyrd_runtime::go::*;
 pub use json::json;
 pub use number::{NumberError, parse_boolean, parse_integer};
 pub use quote::{bytes, quote};
-pub use repeated::repeated_keys;
 pub use time::time;
-pub use value::{json_kind, kind, parse_first, parse_whole, show};

@@ -18,6 +18,9 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
+/// The address at which commands look for an agent that has no admin socket.
+pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:7373";
+
 /// The prefix of a Unix socket's path.
 pub(crate) const UNIX_PREFIX: &str = "unix:";
 
@@ -115,7 +118,7 @@ pub async fn dial(address: &str, limit: Duration) -> Result<Box<dyn Stream>, Dia
 
 /// Connects to a host by TCP. All addresses of a host name are tried, IPv4 first, because an agent by default listens
 /// on 127.0.0.1.
-async fn dial_tcp(address: &str, limit: Duration) -> Result<TcpStream, DialError> {
+pub(crate) async fn dial_tcp(address: &str, limit: Duration) -> Result<TcpStream, DialError> {
     let deadline = tokio::time::Instant::now() + limit;
     if address.is_empty() {
         return Err(DialError::NoAddress);
@@ -126,19 +129,15 @@ async fn dial_tcp(address: &str, limit: Duration) -> Result<TcpStream, DialError
     })?;
     let port = parse_port(port)?;
 
-    if host.is_empty() {
-        let local = [
-            SocketAddr::from((Ipv4Addr::LOCALHOST, port)),
-            SocketAddr::from((Ipv6Addr::LOCALHOST, port)),
-        ];
-        return dial_any(&local, deadline, |_| format!("tcp :{port}")).await;
-    }
-
     let targets = tokio::time::timeout_at(deadline, resolve(host, port))
         .await
         .map_err(|_| DialError::Timeout(format!("tcp: lookup {host}")))?
         .ok_or_else(|| DialError::NoSuchHost(host.to_owned()))?;
-    dial_any(&targets, deadline, |target| format!("tcp {target}")).await
+    let name = |target: &SocketAddr| match host {
+        "" => format!("tcp :{port}"),
+        _ => format!("tcp {target}"),
+    };
+    dial_any(&targets, deadline, name).await
 }
 
 #[cfg(unix)]
@@ -183,7 +182,7 @@ async fn dial_any(
 }
 
 /// Replaces a wildcard address by loopback. Linux does that itself, but Windows refuses to connect.
-fn wildcard_to_loopback(target: SocketAddr) -> SocketAddr {
+pub(crate) fn wildcard_to_loopback(target: SocketAddr) -> SocketAddr {
     match target.ip() {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, target.port()).into(),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, target.port()).into(),
@@ -191,8 +190,14 @@ fn wildcard_to_loopback(target: SocketAddr) -> SocketAddr {
     }
 }
 
-/// All addresses of a host, IPv4 first; `None` if it has none.
-async fn resolve(host: &str, port: u16) -> Option<Vec<SocketAddr>> {
+/// All addresses of a host, IPv4 first; `None` if it has none. An empty name means this host.
+pub(crate) async fn resolve(host: &str, port: u16) -> Option<Vec<SocketAddr>> {
+    if host.is_empty() {
+        return Some(vec![
+            (Ipv4Addr::LOCALHOST, port).into(),
+            (Ipv6Addr::LOCALHOST, port).into(),
+        ]);
+    }
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Some(vec![SocketAddr::new(ip, port)]);
     }

@@ -1,6 +1,9 @@
 //! The environment variables for scripts: this node's name and tags, and the address and token with which
 //! commands in scripts reach the agent. The agent's own secrets are removed.
 
+use std::env;
+use std::ffi::OsString;
+
 use fyrd_core::serf::Tags;
 
 use crate::secret::Secret;
@@ -28,27 +31,56 @@ const SERVICE_VARIABLES: [&str; 6] = [
 const PACKAGED_TUNABLES: &str = "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1:\
     glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0";
 
+const RPC_ADDR_VARIABLE: &str = "SERF_RPC_ADDR";
+
+/// The prefixes of the variables that describe one run of a handler.
+const RUN_VARIABLES: [&str; 6] = [
+    "SERF_EVENT",
+    "SERF_SELF_",
+    "SERF_TAG_",
+    "SERF_USER_",
+    "SERF_QUERY_",
+    RPC_ADDR_VARIABLE,
+];
+
 /// The names of the agent's variables that scripts do not inherit.
-pub(crate) fn withheld_variables() -> impl Iterator<Item = &'static str> {
+pub(crate) fn withheld_variables() -> Vec<OsString> {
     const TUNABLES: &str = "GLIBC_TUNABLES";
-    let is_packaged = std::env::var_os(TUNABLES).is_some_and(|value| value == PACKAGED_TUNABLES);
-    let always = SECRET_VARIABLES.into_iter().chain(SERVICE_VARIABLES);
-    always.chain(is_packaged.then_some(TUNABLES))
+    let is_packaged = env::var_os(TUNABLES).is_some_and(|value| value == PACKAGED_TUNABLES);
+    let fixed = SECRET_VARIABLES.into_iter().chain(SERVICE_VARIABLES);
+    let mut names: Vec<OsString> = fixed
+        .chain(is_packaged.then_some(TUNABLES))
+        .map(OsString::from)
+        .collect();
+
+    if is_started_by_handler() {
+        let is_of_run = |name: &OsString| {
+            let name = name.to_string_lossy();
+            RUN_VARIABLES.iter().any(|prefix| name.starts_with(prefix))
+        };
+        names.extend(env::vars_os().map(|(name, _)| name).filter(is_of_run));
+    }
+    names
+}
+
+/// True if a handler has started this agent, as one that upgrades it does. Its environment then describes that run.
+fn is_started_by_handler() -> bool {
+    env::var_os("SERF_EVENT").is_some()
 }
 
 /// The address and token with which `fyrd` commands in event handlers, such as `fyrd tags`, reach this agent.
 #[derive(Debug, Default)]
 pub struct RpcAccess {
-    /// The agent's Unix socket as `unix:PATH`, if it does not listen on a TCP port.
-    socket: Option<String>,
+    /// The agent's RPC address, if commands do not find it by themselves.
+    address: Option<String>,
     /// The token that the agent created for its handlers.
     token: Option<Secret>,
 }
 
 impl RpcAccess {
-    /// Takes the agent's RPC address if that is a Unix socket, as `unix:PATH`, and the token for handlers.
-    pub fn new(socket: Option<String>, token: Option<Secret>) -> RpcAccess {
-        RpcAccess { socket, token }
+    /// Takes the agent's RPC address if commands need it, and the token for handlers.
+    pub fn new(address: Option<String>, token: Option<Secret>) -> RpcAccess {
+        RpcAccess { address, token }
     }
 
     /// The variables for commands in event handlers.
@@ -57,26 +89,25 @@ impl RpcAccess {
         own.map(|token| (RPC_TOKEN_VARIABLE.to_owned(), token.expose().to_owned()))
             .or_else(rpc_token_variable)
             .into_iter()
-            .chain(rpc_addr_variable(self.socket.as_deref()))
+            .chain(rpc_addr_variable(self.address.as_deref()))
     }
 }
 
 /// The agent's own `SERF_RPC_AUTH`, the token for its RPC port, if it is set. Event handlers inherit it, as
 /// with Serf.
 pub(crate) fn rpc_token_variable() -> Option<(String, String)> {
-    let token = std::env::var(RPC_TOKEN_VARIABLE).ok()?;
+    let token = env::var(RPC_TOKEN_VARIABLE).ok()?;
     Some((RPC_TOKEN_VARIABLE.to_string(), token))
 }
 
-/// `SERF_RPC_ADDR` with the agent's Unix socket, if it has one and the variable is not set already. Without
-/// it, commands in event handlers would try the default port.
-pub(crate) fn rpc_addr_variable(socket: Option<&str>) -> Option<(String, String)> {
-    const ADDRESS: &str = "SERF_RPC_ADDR";
-    let is_set = std::env::var_os(ADDRESS).is_some_and(|address| !address.is_empty());
-    if is_set {
+/// `SERF_RPC_ADDR` with this address, unless the operator has set the variable. Without it, commands in scripts would
+/// act on the agent at the default address.
+pub(crate) fn rpc_addr_variable(address: Option<&str>) -> Option<(String, String)> {
+    let is_set = env::var_os(RPC_ADDR_VARIABLE).is_some_and(|address| !address.is_empty());
+    if is_set && !is_started_by_handler() {
         return None;
     }
-    Some((ADDRESS.to_owned(), socket?.to_owned()))
+    Some((RPC_ADDR_VARIABLE.to_owned(), address?.to_owned()))
 }
 
 /// The variables with this node's name and current tags.

@@ -36,7 +36,7 @@ use crate::unreadable;
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
 use fyrd_keys::replace::is_device;
-use fyrd_keys::text;
+use fyrd_keys::text::Text;
 use fyrd_runtime::clock;
 use fyrd_runtime::log_throttle::LogThrottle;
 use fyrd_runtime::panics::{isolate, supervise};
@@ -634,14 +634,14 @@ async fn render(spec: &Spec, view: View) -> Result<Rendered, Problem> {
         if real(&src).is_some_and(|src| real(&dst) == Some(src)) {
             return Err(format!("{name} is the template itself, which would be overwritten").into());
         }
-        let source = text::read(&src).map_err(|error| {
+        let source = Text::read(&src).map_err(|error| {
             let message = format!("cannot read {name}: {}", go::os_error(&error));
             match unreadable::advice(&src, &error) {
                 Some(advice) => format!("{message}. {advice}"),
                 None => message,
             }
         })?;
-        engine::render(&name, &source, &view)
+        engine::render(&name, source.as_str(), &view)
     })
     .await
 }

@@ -89,7 +89,11 @@ pub fn open_error(path: &str, error: &io::Error) -> String {
     if is_directory || error.kind() == io::ErrorKind::IsADirectory {
         return format!("read {path}: is a directory");
     }
-    format!("open {path}: {}", os_error(error))
+    let verb = match error.kind() {
+        io::ErrorKind::InvalidData | io::ErrorKind::FileTooLarge => "read",
+        _ => "open",
+    };
+    format!("{verb} {path}: {}", os_error(error))
 }
 
 #[cfg(test)]

@@ -44,31 +44,6 @@ fn a_partly_failed_join_names_the_failed_address() {
     agent.wait_for_log("[WARN] agent: error joining others: 1 error occurred:");
 }
 
-/// Scripts get no warning. util-linux's `script` provides the terminal.
-#[test]
-fn flags_after_arguments_cause_a_warning_on_a_terminal() {
-    let agent = start();
-    let event = ["event", "deploy", "-coalesce=false"];
-    assert_eq!(agent.cli(&event).stderr, "");
-
-    let line = format!(
-        "{} event -rpc-addr=127.0.0.1:{} deploy -coalesce=false",
-        Kind::Fyrd.program(),
-        agent.rpc_port()
-    );
-    let shown = Command::new("script")
-        .args(["-qec", &line, "/dev/null"])
-        .output()
-        .expect("util-linux's script");
-    let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
-    assert!(
-        shown.contains(
-            "Warning: -coalesce=false is treated as an argument, not a flag; put flags before arguments"
-        ),
-        "{shown}"
-    );
-}
-
 #[test]
 fn info_shows_profile_address_uptime_and_cipher() {
     let agent = AgentBuilder::new(Kind::Fyrd, "n1").key(Some(KEY_32)).start();

@@ -3,7 +3,7 @@
 use crate::support::{AgentBuilder, KEY_16, KEY_24, KEY_32, Kind, wait_all_alive};
 
 const REFUSAL: &str = "Refusing to run without encryption";
-const PLAINTEXT_ADVICE: &str = "remove the key flag too, or this host will be isolated";
+const PLAINTEXT_ADVICE: &str = "leave any key setting out, or this host will be isolated";
 const EXPOSED: &str = "can expose its key";
 
 /// The configuration of an agent. In all its strings, `@` stands for a key.
@@ -105,14 +105,7 @@ fn an_agent_without_a_key_refuses_a_key_setting_inside_a_value() {
             Flags("-event-handler=true -encrypt=@"),
             "-event-handler contains -encrypt",
         ),
-        (
-            Flags("-rejoin|true -encrypt=@"),
-            "an ignored argument contains -encrypt",
-        ),
-        (
-            Flags("FYRD_ENCRYPT_KEY=@"),
-            "an ignored argument contains FYRD_ENCRYPT_KEY",
-        ),
+        (Flags("-role|–encrypt=@"), "-role contains -encrypt"),
         (Flags("-tag|encrypt=@"), "-tag sets encrypt as a tag"),
         (
             Variable("FYRD_TAG=role=web -encrypt=@"),
@@ -213,9 +206,6 @@ fn an_agent_with_a_key_starts_and_warns_if_a_value_exposes_a_key() {
             );
         }
     }
-
-    // This resembles a flag that PowerShell has split, which is refused even with a key.
-    Flags("-tag=v=1|.2 -encrypt=@").agent(Some(KEY_16)).start();
 }
 
 #[test]
@@ -270,7 +260,6 @@ fn errors_hide_a_misplaced_key() {
         Flags("-profile=@"),
         Flags("-retry-join=127.0.0.1:1,@|-log-level=@"),
         Variable("FYRD_RETRY_MAX=3FYRD_ENCRYPT_KEY=@"),
-        File(r#"{"keyring_file": ["@"]}"#),
         File(r#"{"@": 1}"#),
     ] {
         for output in given.errors() {

@@ -52,12 +52,8 @@ fn a_backup_copy_of_a_handler_runs_with_one_warning() {
 }
 
 #[test]
-fn a_flag_that_becomes_the_value_of_another_causes_one_warning() {
-    let agent = AgentBuilder::new(Kind::Fyrd, "n1")
-        .args(["-snapshot", "-rejoin"])
-        .start();
-    assert_eq!(agent.log_count("-rejoin is treated as the value of -snapshot"), 1);
-
+fn only_a_flag_of_the_command_is_refused_as_a_separate_value() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1").start();
     for (args, count) in [
         (["members", "-name", "--rpc-auth=hunter2"].as_slice(), 1),
         (&["keys", "list", "-old", "-print"], 1),
@@ -67,11 +63,7 @@ fn a_flag_that_becomes_the_value_of_another_causes_one_warning() {
         (&["members", "-detailed", "-name", "n1"], 0),
     ] {
         let shown = agent.cli(args).stderr;
-        assert_eq!(
-            shown.matches("as the value of").count(),
-            count,
-            "{args:?}: {shown}"
-        );
+        assert_eq!(shown.matches("has no value").count(), count, "{args:?}: {shown}");
         assert!(!shown.contains("hunter2"), "{shown}");
     }
 }

@@ -1,146 +1,162 @@
-//! Arguments of an agent that are not flags, such as the second part of a flag that PowerShell has split.
+//! Arguments that Go's flag parser drops or misreads, such as the second part of a flag that PowerShell has split.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
-use crate::support::{AgentBuilder, KEY_16, KEY_24, KEY_32, Kind};
+use crate::support::{AgentBuilder, KEY_16, KEY_24, KEY_32, Kind, wait_all_alive};
 
-#[test]
-fn a_stray_argument_before_a_key_flag_fails_startup_and_validate() {
-    let encrypt = format!("-encrypt={KEY_32}");
-    for (args, flag) in [
-        (["-event-handler=h", ".cmd", "-rejoin", &encrypt], "-encrypt"),
-        (["-advertise=", "[::1]:7946", "--encrypt", KEY_32], "-encrypt"),
-        (["-snapshot=", "./a", "-encrypt-file=a", ".key"], "-encrypt-file"),
-        (["-tag=v=1", ".2", "-keyring-file", "ring"], "-keyring-file"),
-    ] {
-        let reason = format!("so {flag} after it would be ignored");
-        let exit = AgentBuilder::new(Kind::Fyrd, "a")
-            .args(args)
-            .try_start()
-            .unwrap_err();
-        assert_eq!(exit.code, Some(1));
-        assert!(
-            exit.output.contains(&reason) && !exit.output.contains(KEY_32),
-            "{exit:?}"
-        );
-
-        // For a running service, other stray arguments are only warnings.
-        let line = [&["validate"], &args[..]].concat();
-        let checked = Kind::Fyrd.run_with(&line, &[], &[("MAINPID", &std::process::id().to_string())]);
-        assert!(
-            checked.code == Some(1) && checked.stdout.contains(&reason),
-            "{checked:?}"
-        );
-    }
-}
+const ISOLATION: &str = "this host will be isolated";
 
 /// Asserts that `agent` and `validate` refuse these arguments, which `|` separates, without showing `secret`.
 #[track_caller]
-fn assert_refused(line: &str, reason: &str, secret: &str) {
+fn assert_refused(line: &str, reason: &str, secret: &str) -> String {
     let exit = AgentBuilder::new(Kind::Fyrd, "a")
         .args(line.split('|'))
         .try_start()
-        .unwrap_err();
+        .expect_err(line);
     assert!(exit.code == Some(1) && exit.output.contains(reason), "{exit:?}");
+    assert!(!exit.output.contains(secret), "{exit:?}");
 
-    let words: Vec<&str> = ["validate", "-bind=127.0.0.1:0"]
-        .into_iter()
-        .chain(line.split('|'))
-        .collect();
-    let at_reload = Kind::Fyrd.run_with(&words, &[], &[("MAINPID", &std::process::id().to_string())]);
-    assert!(
-        at_reload.code == Some(1) && at_reload.stdout.contains(reason),
-        "{at_reload:?}"
+    let words = Vec::from_iter(
+        ["validate", "-bind=127.0.0.1:0"]
+            .into_iter()
+            .chain(line.split('|')),
     );
-
-    let by_hand = Kind::Fyrd.run(&words);
-    assert_eq!(by_hand.code, Some(1));
-    let shown = format!("{exit:?} {at_reload:?} {by_hand:?}");
-    assert!(!shown.contains(secret), "{shown}");
-}
-
-#[test]
-fn an_agent_whose_only_key_flag_is_ignored_does_not_start() {
-    for (before, reason) in [
-        ("-rejoin|true|", "'true' is not a flag"),
-        (
-            "-retry-join|127.0.0.1:1|127.0.0.1:2|",
-            "'127.0.0.1:2' is not a flag",
-        ),
-        ("-tag|a=1|b=2|", "'b=2' is not a flag"),
-        ("|", "is empty"),
-        (
-            r"-handler-dir=C:\Program|Files\Fyrd|",
-            "would be ignored, because argument",
-        ),
-        (" ", "would be ignored, because argument"),
-        ("--|", "'--' ends the flags"),
-    ] {
-        assert_refused(&format!("{before}-encrypt={KEY_32}"), reason, KEY_32);
+    let at_reload = Kind::Fyrd.run_with(&words, &[], &[("MAINPID", &std::process::id().to_string())]);
+    for checked in [at_reload, Kind::Fyrd.run(&words)] {
+        let shown = checked.stdout + &checked.stderr;
+        assert!(
+            checked.code == Some(1) && shown.contains(reason) && !shown.contains(secret),
+            "{shown}"
+        );
     }
-    assert_refused("x|--keyring-file|ring", "-keyring-file would be ignored", KEY_32);
+    exit.output
 }
 
 #[test]
-fn a_key_flag_with_a_unicode_dash_or_no_dash_is_refused() {
-    for (before_key, reason) in [
-        ("–encrypt=", "ASCII hyphen"),
-        ("—encrypt|", "ASCII hyphen"),
-        ("“-encrypt=", "ASCII hyphen"),
-        ("encrypt=", "ASCII hyphen"),
+fn an_agent_refuses_a_stray_argument_and_names_the_flag_that_would_be_lost() {
+    for (line, reason, may_isolate) in [
         (
-            "–rejoin|–encrypt=",
-            "'–rejoin' does not begin with an ASCII hyphen",
+            "-rejoin|true|-config-file=a.json",
+            "'true' is not a flag, so -config-file would be ignored",
+            true,
         ),
-        ("x|-tag|a=1|keyring-file=", "-keyring-file would be ignored"),
-        ("-tag|–encrypt=", "-tag has no value"),
+        (
+            "-tag|a=1|b=2|-encrypt=@",
+            "'b=2' is not a flag, so -encrypt would be ignored",
+            true,
+        ),
+        (
+            "|--keyring-file|ring",
+            "so -keyring-file would be ignored. It is empty",
+            true,
+        ),
+        ("--|-encrypt=@", "'--' ends the flags", true),
+        ("–encrypt=@", "'–' (U+2013); retype that as an ASCII hyphen", true),
+        ("encrypt=@", "is not a flag", true),
+        ("FYRD_ENCRYPT_KEY=@", "is not a flag", true),
+        (
+            "-encrypt=@|-tag=v=1|.2|-rejoin",
+            "so -rejoin would be ignored. PowerShell splits",
+            false,
+        ),
+        ("-encrypt=@|-rejoin|false", "'false' is not a flag", false),
+        (
+            "-retry-join|127.0.0.1:1|127.0.0.1:2",
+            "repeat it for several values",
+            false,
+        ),
     ] {
-        assert_refused(&format!("{before_key}{KEY_32}"), reason, KEY_32);
+        let output = assert_refused(&line.replace('@', KEY_32), reason, KEY_32);
+        assert_eq!(output.contains(ISOLATION), may_isolate, "{output}");
     }
 }
 
 #[test]
-fn a_key_flag_lookalike_is_accepted_as_a_tag_or_if_another_key_is_set() {
-    for (key, line) in [
-        (None, "-tag|encrypt=yes"),
-        (None, "x|-tag|encrypt=yes|encrypt|–encrypted=yes|=|-"),
-        (Some(KEY_16), "–encrypt=KEY"),
-        (Some(KEY_16), "encrypt=KEY"),
+fn final_arguments_that_change_nothing_are_accepted() {
+    for line in [
+        "-rejoin|true",
+        "-tag|encrypt=yes||",
+        "-rejoin|true|",
+        "-tag=a=b|--",
     ] {
-        let agent = AgentBuilder::new(Kind::Fyrd, "a")
-            .key(key)
+        let agent = AgentBuilder::new(Kind::Fyrd, "a").key(Some(KEY_16));
+        agent
             .args(line.split('|'))
-            .start();
-        agent.wait_for_log(&format!("Encrypted: {}", key.is_some()));
+            .start()
+            .wait_for_log("Encrypted: true");
     }
 }
 
 #[test]
-fn an_ignored_key_flag_only_warns_if_another_key_is_set() {
-    let builder =
-        AgentBuilder::new(Kind::Fyrd, "a").with_file("a.json", &format!(r#"{{"encrypt_key": "{KEY_16}"}}"#));
-    let variable = ["env".to_owned(), format!("FYRD_ENCRYPT_KEY={KEY_16}")];
-    for builder in [
-        builder.clone().arg("-config-file=a.json"),
-        builder.launcher(&variable),
-    ] {
-        let agent = builder.arg("stray").key(Some(KEY_32)).start();
-        assert!(agent.log().contains("Encrypted: true"));
-    }
-    let without_key_flag = AgentBuilder::new(Kind::Fyrd, "a")
-        .args(["-rejoin", "true"])
-        .start();
-    assert!(without_key_flag.log().contains("Encrypted: false"));
-}
-
-#[test]
-fn a_key_flag_consumed_as_another_flags_value_is_always_refused() {
+fn a_flag_is_never_taken_as_the_value_of_another() {
     for flag in ["-tag", "-node", "-retry-max", "-config-file"] {
         let line = format!("-encrypt={KEY_16}|{flag}|-encrypt={KEY_32}");
-        assert_refused(&line, &format!("{flag} has no value"), KEY_32);
+        let output = assert_refused(&line, &format!("{flag} has no value"), KEY_32);
+        assert!(output.contains(ISOLATION), "{output}");
     }
+    assert_refused("-role|-config-file=a.json", "-role has no value", KEY_32);
+}
+
+#[test]
+fn commands_refuse_what_they_would_ignore_and_do_nothing() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "a").key(Some(KEY_32)).start();
+    let install = format!("-install={KEY_16}");
+    for (args, reason) in [
+        (&["tags", "-set", "a=b", "c=d"][..], "'c=d' is not a flag"),
+        (&["members", "alive"], "'alive' is not a flag"),
+        (&["info", "json"], "'json' is not a flag"),
+        (&["keys", &install, "now"], "'now' is not a flag"),
+        (&["query", "restart", "-node=web1"], "-node follows an argument"),
+        (
+            &["event", "reboot", "-rpc-addr=127.0.0.1:1"],
+            "-rpc-addr follows an argument",
+        ),
+        (
+            &["leave", "a", "-rpc-addr=127.0.0.1:1"],
+            "-rpc-addr follows an argument",
+        ),
+    ] {
+        let output = agent.cli(args);
+        let shown = output.stdout + &output.stderr;
+        assert!(
+            output.code == Some(1) && shown.contains(reason),
+            "{args:?}: {shown}"
+        );
+    }
+
+    agent.cli(&["event", "last"]).success();
+    agent.wait_for_log("user-event: last");
+    let shown = agent.cli(&["members"]).success() + &agent.log();
+    for effect in ["a=b", "restart", "reboot", "install-key"] {
+        assert!(!shown.contains(effect), "{shown}");
+    }
+}
+
+#[test]
+fn a_payload_may_begin_with_a_dash() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .arg("-event-handler=query=cat")
+        .start();
+    for (args, payload) in [
+        (&["--", "echo", "-node=b"][..], "-node=b"),
+        (&["echo", "--", "-node=b"], "-node=b"),
+        (&["echo", "--force"], "--force"),
+    ] {
+        let output = agent.cli(&[&["query", "-wait=1"], args].concat()).success();
+        assert!(output.contains(&format!("'a': {payload}\n")), "{output}");
+    }
+}
+
+#[test]
+fn join_obeys_a_flag_after_its_addresses() {
+    let [seed, meant, other] =
+        ["seed", "meant", "other"].map(|name| AgentBuilder::new(Kind::Fyrd, name).start());
+    let flag = format!("-rpc-addr=127.0.0.1:{}", meant.rpc_port());
+    other.cli(&["join", &seed.address(), &flag]).success();
+    assert_eq!(other.members().unwrap().len(), 1);
+    wait_all_alive(&[&seed, &meant]);
 }
 
 #[test]
@@ -161,60 +177,6 @@ fn a_key_in_place_of_a_path_is_not_printed() {
     let named_like_a_key = AgentBuilder::new(Kind::Fyrd, "a").with_file(KEY_24, KEY_32);
     let agent = named_like_a_key.arg(format!("-encrypt-file={KEY_24}")).start();
     assert!(agent.log().contains("Encrypted: true"));
-}
-
-#[test]
-fn other_stray_arguments_get_a_warning_that_advises_quotes() {
-    let encrypt = format!("-encrypt={KEY_32}");
-    for (args, stray, including) in [
-        ([&encrypt, "-tag=v=1", ".2", "-rejoin"], ".2", ""),
-        (
-            ["-rejoin", "-tag=v=a", "b", &encrypt],
-            "b",
-            ", including -encrypt",
-        ),
-        (["-tag", "v=1", ".2", &encrypt], ".2", ", including -encrypt"),
-        (
-            ["-tag=v=1", "-rejoin", ".2", &encrypt],
-            ".2",
-            ", including -encrypt",
-        ),
-    ] {
-        let log = AgentBuilder::new(Kind::Fyrd, "a")
-            .key(Some(KEY_16))
-            .args(args)
-            .start()
-            .log();
-        let warning =
-            format!("Warning: '{stray}' is not a flag; ignoring it and all later arguments{including}.");
-        assert!(log.contains(&warning) && log.contains("in quotes"), "{log}");
-    }
-}
-
-#[test]
-fn the_warning_names_a_pasted_dash_and_an_ignored_config_file() {
-    const DASH: &str = "'–' (U+2013)";
-    const QUOTES: &str = "in quotes";
-    const FILE: &str = "The file given with -config-file is ignored, and so is any encryption key in it";
-    const DIRECTORY: &str = "The directory given with -config-dir is ignored";
-    for (line, expected) in [
-        ("–config-file=a.json", &[DASH, FILE][..]),
-        ("–rejoin|--config-dir|.", &[DASH, DIRECTORY]),
-        ("-config-file=a.json|–rejoin", &[DASH]),
-        ("-tag=v=a|b|-config-file=a.json", &[QUOTES, FILE]),
-        ("-tag=v=a|–b", &[QUOTES]),
-        ("-tag=v=a|–|b", &[QUOTES]),
-        ("--|-rejoin", &[QUOTES]),
-    ] {
-        let builder = AgentBuilder::new(Kind::Fyrd, "a").with_file("a.json", "{}");
-        let log = builder.args(line.split('|')).start().log();
-        for text in [DASH, QUOTES, FILE, DIRECTORY] {
-            assert_eq!(log.contains(text), expected.contains(&text), "{line}: {log}");
-        }
-    }
-
-    let checked = Kind::Fyrd.run(&["validate", "–config-file=a.json"]);
-    assert!(checked.stderr.contains(DASH), "{checked:?}");
 }
 
 #[test]
@@ -270,16 +232,4 @@ fn a_key_followed_by_invalid_utf8_is_not_printed() {
             "{shown}"
         );
     }
-}
-
-/// A container's log may be attached to a terminal.
-#[test]
-fn an_ignored_key_flag_is_shown_on_a_terminal_without_its_value() {
-    let line = format!("{} validate stray -encrypt={KEY_32}", Kind::Fyrd.program());
-    let shown = Command::new("script").args(["-qec", &line, "/dev/null"]).output();
-    let shown = String::from_utf8(shown.expect("util-linux's script").stdout).unwrap();
-    assert!(
-        !shown.contains(KEY_32) && shown.contains("-encrypt is treated as an argument"),
-        "{shown}"
-    );
 }

@@ -15,6 +15,8 @@ enum Expected {
     Same,
     /// Serf's output, with more detail appended to the last line.
     SamePrefix,
+    /// Serf's exit code, and its words up to the reason why a file cannot be decoded.
+    Undecodable,
     /// Fyrd's own output, and the reason why it differs.
     Different(
         &'static str,
@@ -22,46 +24,41 @@ enum Expected {
     ),
 }
 
-use Expected::{Different, Same, SamePrefix};
+use Expected::{Different, Same, SamePrefix, Undecodable};
 
 /// Invalid config files, with the expected output.
 #[rustfmt::skip]
 const BAD_FILES: &[(&str, Expected)] = &[
-    ("", Same), ("{", SamePrefix), ("{\"a\":1", SamePrefix), ("{/", SamePrefix), ("{a", SamePrefix), ("[1,]", SamePrefix), ("{\"a\":1,}", SamePrefix),
-    ("{\"a\" 1}", SamePrefix), ("{\"a\":1 \"b\"}", SamePrefix), ("[1 2]", SamePrefix), ("[]", Same), ("\"x\"", Same), ("5", Same),
-    ("true", Same), ("nul", SamePrefix), ("nulx", SamePrefix), ("{\"a\":-}", SamePrefix), ("{\"a\":1.}", SamePrefix),
-    ("{\"a\":01}", Different(
-        "==> Error decoding 'c.json': invalid character '1' in numeric literal: invalid number at line 1 column 7\n",
-        "Serf takes the 0 for the whole number, and wants a comma")),
-    ("{\"a\":1ex}", SamePrefix), ("{\"a\":\"\\q\"}", SamePrefix), ("{\"a\":\"\\u12x4\"}", SamePrefix), ("{\"a\":\"\u{1}\"}", SamePrefix),
-    ("{\"a\":\"x\ny\"}", SamePrefix), ("{\"a\":\u{fc}}", SamePrefix), ("{\"a\":'x'}", SamePrefix),
-    (r#"{"foo":1,"Bar":2,"bind":true,"node_name":5}"#, Same),
-    (r#"{"bind":[1,"a"]}"#, Same), (r#"{"bind":{"a":1}}"#, Same), (r#"{"bind":1e21}"#, Same),
-    (r#"{"bind":1.5}"#, Same), (r#"{"bind":1234567890123}"#, Same), (r#"{"bind":0.00001}"#, Same),
-    (r#"{"enable_syslog":"yes"}"#, Same), (r#"{"enable_syslog":1}"#, Same), (r#"{"enable_compression":0}"#, Same),
-    (r#"{"protocol":"5"}"#, Same), (r#"{"protocol":true}"#, Same), (r#"{"protocol":[]}"#, Same),
+    ("", Undecodable), ("{", Undecodable), ("{\"a\":1", Undecodable), ("{/", Undecodable), ("{a", Undecodable), ("[1,]", Undecodable), ("{\"a\":1,}", Undecodable),
+    ("{\"a\" 1}", Undecodable), ("{\"a\":1 \"b\"}", Undecodable), ("[1 2]", Undecodable), ("[]", Undecodable), ("\"x\"", Undecodable), ("5", Undecodable),
+    ("true", Undecodable), ("nul", Undecodable), ("nulx", Undecodable), ("{\"a\":-}", Undecodable), ("{\"a\":1.}", Undecodable),
+    ("{\"a\":01}", Undecodable),
+    ("{\"a\":1ex}", Undecodable), ("{\"a\":\"\\q\"}", Undecodable), ("{\"a\":\"\\u12x4\"}", Undecodable), ("{\"a\":\"\u{1}\"}", Undecodable),
+    ("{\"a\":\"x\ny\"}", Undecodable), ("{\"a\":\u{fc}}", Undecodable), ("{\"a\":'x'}", Undecodable),
+    (r#"{"foo":1,"Bar":2,"bind":true,"node_name":5}"#, Undecodable),
+    (r#"{"bind":[1,"a"]}"#, Undecodable), (r#"{"bind":{"a":1}}"#, Undecodable), (r#"{"bind":1e21}"#, Undecodable),
+    (r#"{"bind":1.5}"#, Undecodable), (r#"{"bind":1234567890123}"#, Undecodable), (r#"{"bind":0.00001}"#, Undecodable),
+    (r#"{"enable_syslog":"yes"}"#, Undecodable), (r#"{"enable_syslog":1}"#, Undecodable), (r#"{"enable_compression":0}"#, Undecodable),
+    (r#"{"protocol":"5"}"#, Undecodable), (r#"{"protocol":true}"#, Undecodable), (r#"{"protocol":[]}"#, Undecodable),
     (r#"{"protocol":6}"#, Same), (r#"{"protocol":1}"#, Same),
-    (r#"{"start_join":"a"}"#, Same), (r#"{"start_join":{}}"#, Same), (r#"{"start_join":5}"#, Same),
-    (r#"{"start_join":[1]}"#, Same), (r#"{"start_join":[null],"retry_join":[[]]}"#, Same),
-    (r#"{"event_handlers":[true]}"#, Same), (r#"{"event_handlers":["foo=bar"]}"#, Same),
-    (r#"{"tags":[]}"#, Same), (r#"{"tags":5}"#, Same), (r#"{"tags":"x"}"#, Same), (r#"{"tags":{"a":1}}"#, Same),
-    (r#"{"tags":{"a":true,"b":[]}}"#, Same),
-    (r#"{"retry_interval":"5","reconnect_interval":"x","reconnect_timeout":"1d"}"#, Same),
-    (r#"{"reconnect_timeout":"1d","tombstone_timeout":"z"}"#, Same),
-    (r#"{"tombstone_timeout":"99999999999h","retry_interval":"y"}"#, Same),
-    (r#"{"broadcast_timeout":".","retry_interval":"y"}"#, Same), (r#"{"broadcast_timeout":"."}"#, Same),
-    (r#"{"retry_interval":5}"#, Same), (r#"{"leave_on_interrupt":true}"#, Same), (r#"{"nodename":"x"}"#, Same),
-    (r#"{"bind":"127.0.0.9","BIND":"127.0.0.8"}"#, Same), (r#"{"log_level":"FOO"}"#, Same),
+    (r#"{"start_join":"a"}"#, Undecodable), (r#"{"start_join":{}}"#, Undecodable), (r#"{"start_join":5}"#, Undecodable),
+    (r#"{"start_join":[1]}"#, Undecodable), (r#"{"start_join":[null],"retry_join":[[]]}"#, Undecodable),
+    (r#"{"event_handlers":[true]}"#, Undecodable), (r#"{"event_handlers":["foo=bar"]}"#, Same),
+    (r#"{"tags":[]}"#, Undecodable), (r#"{"tags":5}"#, Undecodable), (r#"{"tags":"x"}"#, Undecodable), (r#"{"tags":{"a":1}}"#, Undecodable),
+    (r#"{"tags":{"a":true,"b":[]}}"#, Undecodable),
+    (r#"{"retry_interval":"5","reconnect_interval":"x","reconnect_timeout":"1d"}"#, Undecodable),
+    (r#"{"reconnect_timeout":"1d","tombstone_timeout":"z"}"#, Undecodable),
+    (r#"{"tombstone_timeout":"99999999999h","retry_interval":"y"}"#, Undecodable),
+    (r#"{"broadcast_timeout":".","retry_interval":"y"}"#, Undecodable), (r#"{"broadcast_timeout":"."}"#, Undecodable),
+    (r#"{"retry_interval":5}"#, Undecodable), (r#"{"leave_on_interrupt":true}"#, Undecodable), (r#"{"nodename":"x"}"#, Undecodable),
+    (r#"{"bind":"127.0.0.9","BIND":"127.0.0.8"}"#, Undecodable), (r#"{"log_level":"FOO"}"#, Same),
     (r#"{"profile":"LAN"}"#, SamePrefix), (r#"{"profile":"foo"}"#, SamePrefix), (r#"{"user_event_size_limit":10000}"#, Same),
     (r#"{"encrypt_key":"abc"}"#, Same), (r#"{"encrypt_key":"YWJj"}"#, Same),
-    (r#"{"encrypt_key":["YWJj"]}"#, Different(
-        "==> Error decoding 'c.json': 1 error(s) decoding:\n\n* 'encrypt_key' expected type 'string', got unconvertible type '[]interface {}', value: '***'\n",
-        "keys are never shown")),
-    (r#"{"rpc_auth":5}"#, Different(
-        "==> Error decoding 'c.json': 1 error(s) decoding:\n\n* 'rpc_auth' expected type 'string', got unconvertible type 'float64', value: '***'\n",
-        "tokens are never shown")),
+    (r#"{"encrypt_key":["YWJj"]}"#, Undecodable),
+    (r#"{"rpc_auth":5}"#, Undecodable),
     (r#"{"retry_interval":"-5s"}"#, Different(
-        "==> Error decoding 'c.json': retry_interval = \"-5s\" must not be negative\n", "Serf starts with 1s")),
+        "==> Error decoding 'c.json': line 1: \"-5s\" must not be negative; retry_interval takes a duration such as \"500ms\", \"30s\" or \"1h30m\"\n",
+        "Serf starts with 1s")),
     (r#"{"query_size_limit":-1}"#, Different(
         "==> Starting Serf agent...\n==> Failed to start the Serf agent: Error creating Serf: query_size_limit is -1, must be a number of bytes, or 0 for the default\n",
         "Serf starts, and then refuses every query")),
@@ -102,8 +99,8 @@ const BAD_FLAGS: &[(&[&str], Expected)] = &[
     (&["-role=x", "-rejoin", "-broadcast-timeout=1ms", "-iface=nosuch"], Same),
     (&["-retry-interval=1ms", "-broadcast-timeout=1ms", "-rejoin", "-protocol=6"], Same),
     (&["-config-file=/nonexistent.json"], Same), (&["-config-dir=/nonexistent"], Same),
-    (&["-config-file=@.x.json={\"foo\":1}"], Same),
-    (&["-config-file=@a.json={}", "-config-dir=@b.json={", "-config-file=@d.json=["], SamePrefix),
+    (&["-config-file=@.x.json={\"foo\":1}"], Undecodable),
+    (&["-config-file=@a.json={}", "-config-dir=@b.json={", "-config-file=@d.json=["], Undecodable),
     (&["-keyring-file=nofile"], Same),
     (&["-keyring-file=@k=[]"], SamePrefix), (&["-keyring-file=@k=null"], SamePrefix), (&["-keyring-file=@k=[\"abc\"]"], SamePrefix),
     (&["-keyring-file=@k=[\"YWJj\"]"], SamePrefix),
@@ -111,9 +108,9 @@ const BAD_FLAGS: &[(&[&str], Expected)] = &[
         "==> Starting Serf agent...\n==> Failed to setup the Serf agent: Failed to decode keyring file: invalid JSON at line 1 column 1 of k\n",
         "what stands in a keyring file is never shown")),
     (&["-keyring-file=@k=[]", "-encrypt=YWJj"], Same),
-    (&["-tags-file=@t=[]"], Same), (&["-tags-file=@t={\"a\":1}"], Same), (&["-tags-file=@t=x"], SamePrefix),
-    (&["-tags-file=@t="], Same), (&["-tags-file=@t={\"a\":\"b\"}x"], SamePrefix), (&["-tags-file=/"], Same),
-    (&["-tags-file=@t=x", "-keyring-file=nofile"], SamePrefix), (&["-keyring-file=nofile", "-protocol=6"], Same),
+    (&["-tags-file=@t=[]"], Undecodable), (&["-tags-file=@t={\"a\":1}"], Undecodable), (&["-tags-file=@t=x"], Undecodable),
+    (&["-tags-file=@t="], Undecodable), (&["-tags-file=@t={\"a\":\"b\"}x"], Undecodable), (&["-tags-file=/"], Same),
+    (&["-tags-file=@t=x", "-keyring-file=nofile"], Undecodable), (&["-keyring-file=nofile", "-protocol=6"], Same),
     (&["-rpc-addr=foo"], Same), (&["-rpc-addr=127.0.0.1:99999"], Same), (&["-rpc-addr=10.9.9.9:1"], Same),
     (&["-rpc-addr=foo.invalid:1"], Same), (&["-rpc-addr=127.0.0.1:foo"], Same), (&["-rpc-addr=::1"], Same),
     (&["-join=127.0.0.1:1"], Same), (&["-join=127.0.0.1:1", "-join=nosuch.invalid", "-replay"], Same),
@@ -195,6 +192,16 @@ fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Expected)>) {
                     &with_free_ports(&flags),
                     directory.path(),
                 ))
+            }
+            Undecodable => {
+                let theirs = normalise(&run(
+                    Kind::Serf.program(),
+                    &with_free_ports(&flags),
+                    directory.path(),
+                ));
+                let start = regex::Regex::new("(?s)^.*?(Error decoding '.*?'|decode tags file): ").unwrap();
+                let start = start.find(&theirs.0);
+                start.is_some_and(|start| ours.0.starts_with(start.as_str())) && ours.1 == theirs.1
             }
             SamePrefix => {
                 let theirs = normalise(&run(

@@ -7,3 +7,4 @@ mod removed_seeds;
 mod saved_files;
 mod tags_file;
 mod validate;
+mod values;

@@ -134,8 +134,8 @@ fn an_invalid_config_is_reported_and_changes_nothing() {
     let large = format!(r#"{{"tags":{{"b":"{}"}}}}"#, "x".repeat(600));
     #[rustfmt::skip]
     let table = [
-        ("{", "==> Error decoding 'conf/20.json': unexpected EOF: EOF while parsing an object at line 1 column 1\n"),
-        (r#"{"foo":1}"#, "==> Error decoding 'conf/20.json': 1 error(s) decoding:\n\n* '' has invalid keys: foo\n"),
+        ("{", "==> Error decoding 'conf/20.json': line 1: invalid JSON: EOF while parsing an object\n"),
+        (r#"{"foo":1}"#, "==> Error decoding 'conf/20.json': line 1: unknown key 'foo'; see docs/configuration.md for the valid keys\n"),
         (r#"{"event_handlers":["foo=bar"]}"#, "==> Invalid event script: Event 'foo' invoking 'bar'\n"),
         (r#"{"interface":"nosuch"}"#, "==> Invalid network interface: route ip+net: no such network interface\n"),
         (large.as_str(), "==> Failed to update tags: Encoded length of tags exceeds limit of 512 bytes\n"),
@@ -151,10 +151,7 @@ fn an_invalid_config_is_reported_and_changes_nothing() {
         let expected =
             format!("==> Caught signal: hangup\n==> Reloading configuration...\n{line}{REFUSED}\n");
         let log = agent.log();
-        let is_cause = |line: &&str| line.contains("[WARN] agent: 'conf/20.json', line 1: unknown key 'foo'");
-        let rest: String = log.split_inclusive('\n').filter(|line| !is_cause(line)).collect();
-        assert!(rest.ends_with(&expected), "{log}");
-        assert_eq!(number >= 1, log.lines().any(|line| is_cause(&line)), "{log}");
+        assert!(log.ends_with(&expected), "{log}");
         assert_eq!(tags(&agent), "a=1 flag=1");
 
         agent
@@ -178,7 +175,7 @@ fn an_invalid_config_is_reported_and_changes_nothing() {
 #[ignore = "tools"]
 fn files_that_editors_leave_behind_are_skipped() {
     for kind in [Kind::Fyrd, Kind::Serf] {
-        let builder = builder(kind, r#"{"tags":{"a":"1","a":"2"}}"#)
+        let builder = builder(kind, r#"{"tags":{"a":"2","a":"2"}}"#)
             .with_file("conf/.20.json.json", r#"{"tags":{"hidden":"1"}}"#)
             .arg("-config-dir=conf");
         let builder = match kind {
@@ -191,16 +188,11 @@ fn files_that_editors_leave_behind_are_skipped() {
 
         agent.write("conf/30.json", "");
         agent.signal("HUP");
-        if kind == Kind::Serf {
-            agent.wait_for_log("==> Error decoding 'conf/30.json': EOF\n==> Failed to reload configs");
-            continue;
+        agent.wait_for_log("==> Error decoding 'conf/30.json': ");
+        agent.wait_for_log(REFUSED);
+        if kind == Kind::Fyrd {
+            agent.wait_for_log("==> Skipping 'conf/.#20.json': it is an editor lock file or macOS metadata");
         }
-        agent.wait_for_log(RELOADED);
-        agent.wait_for_log("==> Skipping 'conf/30.json': it is empty\n");
-        agent.wait_for_log("==> Skipping 'conf/.#20.json': it is an editor lock file or macOS metadata");
-        agent.wait_for_log(
-            "==> Warning: 'tags.a' appears more than once in 'conf/10.json'; the last value is used\n",
-        );
     }
 }
 
@@ -218,7 +210,7 @@ fn a_reload_is_refused_if_a_config_file_or_directory_has_become_empty() {
 
     configure(&agent, "");
     reload(&agent, REFUSED);
-    agent.wait_for_log("==> Error decoding 'conf/10.json': the file is now empty;");
+    agent.wait_for_log("==> Error decoding 'conf/10.json': line 1: the file is empty;");
 
     std::fs::remove_file(agent.file(CONFIG_FILE)).unwrap();
     reload(&agent, REFUSED);
@@ -401,7 +393,10 @@ fn a_start_a_reload_and_validate_agree_on_each_configuration() {
         (r#"{"retry_join":["exec=/no/such"]}"#, [1, 0], "accepts"),
         (r#"{"retry_join":[":::","127.0.0.1:99999"]}"#, [0, 0], "accepts"),
         (r#"{"statsd_addr":"127.0.0.1:-1","statsite_addr":"x:y:z"}"#, [0, 0], "accepts"),
-        (r#"{"log_level":"info"} {"log_level":"none"}"#, [0, 0], "accepts"),
+        (r#"{"log_level":"info"} {"log_level":"none"}"#, [1, 1], "refuses"),
+        (r#"{"log_level":"info", "log_level":"warn"}"#, [1, 1], "refuses"),
+        (r#"{"log_level":"info", "log_level":"info"}}"#, [0, 0], "accepts"),
+        ("", [1, 1], "refuses"),
         (r#"{"encrypt_key":"abc"}"#, [1, 1], "warns"),
         (r#"{"encrypt_key":"YWJj"}"#, [1, 1], "warns"),
         (r#"{"encrypt_key_file":"none"}"#, [1, 1], "warns"),

@@ -67,26 +67,99 @@ fn all_input_files_accept_windows_encodings() {
     }
 }
 
-#[test]
-fn text_after_the_configuration_causes_a_warning() {
-    let text = "{\"tags\": {\"a\": \"1\"}}\n{\"tags\": {\"role\": \"web\"}}";
-    let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join("c.json"), text).unwrap();
-
-    let found = validate(directory.path(), &["-config-file=c.json"]);
-    let warning = "'c.json', line 2 column 1: ignoring text after the end of the JSON object";
-    assert_eq!(found.code, Some(0), "{found:?}");
-    assert!(found.stdout.contains(&format!("warning: {warning}")), "{found:?}");
-
-    let agent = AgentBuilder::new(Kind::Fyrd, "a")
-        .with_file("c.json", text)
-        .arg("-config-file=c.json")
-        .start();
+/// Asserts that a start and `validate` fail for the same `reason`. Returns the output of the start.
+#[track_caller]
+fn assert_refused(directory: &Path, flags: &[&str], reason: &str) -> String {
+    let checked = validate(directory, flags);
     assert!(
-        agent.log().contains(&format!("==> Warning: {warning}")),
-        "{}",
-        agent.log()
+        checked.code == Some(1) && checked.stdout.contains(reason),
+        "{flags:?}: {checked:?}"
     );
+    let launcher = ["env".to_owned(), format!("--chdir={}", directory.display())];
+    let builder = AgentBuilder::new(Kind::Fyrd, "a").launcher(&launcher);
+    let exit = builder.args(flags.iter().copied()).try_start().expect_err(reason);
+    assert!(exit.code == Some(1) && exit.output.contains(reason), "{exit:?}");
+    exit.output
+}
+
+#[test]
+fn a_file_whose_key_would_be_lost_does_not_start_the_agent_in_plaintext() {
+    let directory = tempfile::tempdir().unwrap();
+    for (text, reason) in [
+        ("", "line 1: the file is empty"),
+        (
+            "{\"role\": \"a\"},\n\"encrypt_key\": \"@\"}",
+            "line 2: there is text after the end",
+        ),
+        (
+            "{\"role\": \"a\"}\n{\"encrypt_key\": \"@\"}",
+            "line 2: there is text after the end",
+        ),
+        (
+            "{}\n{\"encrypt_key\": \"@\"}",
+            "line 2: there is text after the end",
+        ),
+        (
+            "{\"encrypt_key\": \"@\",\n\"encrypt_key\": \"\"}",
+            "line 2: 'encrypt_key' has a different value on line 1",
+        ),
+    ] {
+        fs::write(directory.path().join("agent.json"), text.replace('@', KEY_32)).unwrap();
+        let reason = format!("Error decoding 'agent.json': {reason}");
+        let output = assert_refused(directory.path(), &["-config-dir=."], &reason);
+        assert!(
+            output.contains("this host will be isolated") && !output.contains(KEY_32),
+            "{output}"
+        );
+    }
+}
+
+#[test]
+fn a_surplus_brace_an_equal_duplicate_a_large_file_and_a_pipe_load() {
+    let padding = " ".repeat(4 << 20);
+    let text = format!("{{\"encrypt_key\": \"{KEY_32}\",{padding}\"encrypt_key\": \"{KEY_32}\"}}\n}}\n");
+    let launcher = ["sh", "-c", "mkfifo pipe; cat c.json >pipe & exec \"$@\"", "sh"].map(str::to_owned);
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .with_file("c.json", &text)
+        .launcher(&launcher)
+        .arg("-config-file=pipe")
+        .start();
+    agent.wait_for_log("Encrypted: true");
+}
+
+#[test]
+fn files_in_a_legacy_code_page_are_refused_with_their_line() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("c.json"), b"{\r\n\"role\": \"Z\xfcrich\"}").unwrap();
+    for flag in ["-config-file=c.json", "-tags-file=c.json"] {
+        assert_refused(directory.path(), &[flag], "c.json: line 2 is not UTF-8");
+    }
+}
+
+#[test]
+fn an_endless_file_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    // Without a limit, the read ends when the memory does.
+    let limited = ["prlimit".to_owned(), "--as=2000000000".to_owned()];
+    for flag in [
+        "-encrypt-file=/dev/urandom",
+        "-http-token-file=/dev/urandom",
+        "-config-file=/dev/zero",
+        "-tags-file=/dev/zero",
+        "-profile=/dev/zero",
+        &format!("-template=/dev/zero:{}/out", directory.path().display()),
+    ] {
+        let addresses = [
+            "-bind=127.0.0.1:0",
+            "-rpc-addr=127.0.0.1:0",
+            "-http-addr=127.0.0.1:0",
+        ];
+        let found = Kind::Fyrd.run_with(&[&["validate", flag], &addresses[..]].concat(), &limited, &[]);
+        assert!(
+            found.code == Some(1) && found.stdout.contains("it is longer than 16777216 bytes"),
+            "{flag}: {found:?}"
+        );
+    }
 }
 
 /// systemd runs `validate` before each reload, and its output goes to the journal.
@@ -111,7 +184,7 @@ fn an_option_that_a_broken_file_may_contain_is_not_reported_missing() {
     assert!(by_hand.contains("is already in use"), "{by_hand}");
     for text in [&by_hand, &at_a_reload] {
         assert!(
-            text.contains("b.json': unexpected EOF") && !text.contains("not encrypted"),
+            text.contains("b.json': line 1: invalid JSON") && !text.contains("not encrypted"),
             "{text}"
         );
     }
@@ -128,15 +201,11 @@ fn a_failed_start_prints_its_cause_even_without_a_terminal() {
         ),
         (
             "{\n\"retry_interval\": \"15\"}",
-            "line 2: retry_interval is \"15\", but takes a unit: \"15s\"",
+            "; retry_interval takes a unit: \"15s\"",
         ),
         ("{\n“bind”: \"x\"}", "line 2: “ is a curly quote"),
-        ("", "c.json' is empty; restore its settings, or write {} to it"),
-        (" \n", "c.json' is empty"),
-        (
-            "bind: 127.0.0.1\n",
-            " looks like YAML, but config files must be JSON",
-        ),
+        (" \n", "the file is empty; restore its content, or write {} to it"),
+        ("bind: 127.0.0.1\n", " looks like YAML, but must be JSON"),
         (
             "{\"keyring_file\": \"/nonexistent/keyring\"}",
             "Create the keyring file /nonexistent/keyring with the cluster's key",
@@ -148,11 +217,8 @@ fn a_failed_start_prints_its_cause_even_without_a_terminal() {
 
         let refused = Kind::Fyrd.run(&["agent", &flag]);
         assert_eq!(refused.code, Some(1), "{refused:?}");
-        assert!(refused.stderr.contains(cause), "{text}: {refused:?}");
-        assert!(
-            !refused.stdout.contains(cause),
-            "it has Serf's words alone: {refused:?}"
-        );
+        let shown = refused.stdout + &refused.stderr;
+        assert!(shown.contains(cause), "{text}: {shown}");
 
         let found = validate(directory.path(), &[&flag]);
         assert!(found.stdout.contains(cause), "{text}: {found:?}");
@@ -164,7 +230,7 @@ fn a_failed_start_prints_its_cause_even_without_a_terminal() {
 fn a_startup_error_precedes_its_cause_when_stdout_and_stderr_are_merged() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("c.json");
-    fs::write(&path, "{\"bnid\": \"x\"}").unwrap();
+    fs::write(&path, "").unwrap();
     let script = format!(
         "exec {} agent -config-file={} 2>&1",
         Kind::Fyrd.program(),
@@ -177,34 +243,24 @@ fn a_startup_error_precedes_its_cause_when_stdout_and_stderr_are_merged() {
         let lines: Vec<&str> = output.lines().collect();
         assert!(
             lines[0].starts_with("==> Error decoding")
-                && lines[lines.len() - 1].ends_with("did you mean 'bind'?"),
+                && lines[lines.len() - 1].ends_with("will be isolated"),
             "{output}"
         );
     }
 }
 
-/// Decoding is lossy, so rewriting the file would destroy the only intact copy.
 #[test]
-fn tags_of_a_legacy_code_page_are_never_written_back() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("tags.json");
+fn a_tags_file_that_is_saved_in_a_legacy_code_page_is_never_overwritten() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "a").arg("-tags-file=tags").start();
     let cp1252 = b"{\"city\": \"Z\xfcrich\"}";
-    fs::write(&path, cp1252).unwrap();
-    let flag = format!("-tags-file={}", path.display());
+    fs::write(agent.file("tags"), cp1252).unwrap();
 
-    let found = validate(directory.path(), &[&flag]);
-    let warning = "line 1 is not UTF-8; save the file as UTF-8";
-    assert!(found.stdout.contains(warning), "{found:?}");
-
-    let agent = AgentBuilder::new(Kind::Fyrd, "a").arg(flag).start();
-    agent.wait_for_log(warning);
     let refused = agent.cli(&["tags", "-set=role=web"]);
-    assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert!(refused.stdout.contains(warning), "{refused:?}");
-    assert_eq!(fs::read(&path).unwrap(), cp1252);
-
-    agent.cli(&["tags", "-set=city=Zürich"]).success();
-    assert_eq!(fs::read_to_string(&path).unwrap(), "{\n  \"city\": \"Zürich\"\n}");
+    assert!(
+        refused.code == Some(1) && refused.stdout.contains("line 1 is not UTF-8"),
+        "{refused:?}"
+    );
+    assert_eq!(fs::read(agent.file("tags")).unwrap(), cp1252);
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn an_invalid_edit_is_neither_applied_nor_lost_and_does_not_prevent_a_drain() {
     let agent = start(json!({}), r#"{"a": "1"}"#);
     let large = json!({"a": "x".repeat(600)}).to_string();
     for (edit, error, saves_drain) in [
-        (r#"{"a": "2",}"#, "Fix or delete tags.json", false),
+        (r#"{"a": "2",}"#, "'tags.json': line 1: ", false),
         (&large, "512", true),
     ] {
         agent.write(FILE, edit);
@@ -173,7 +173,7 @@ fn a_change_that_hangs_on_the_tags_file_yields_to_a_later_drain_unless_that_is_r
 fn ending_a_drain_warns_if_the_tags_file_cannot_be_read() {
     let agent = AgentBuilder::new(Kind::Fyrd, "a").arg("-tags-file=tags").start();
     agent.cli(&["drain"]).success();
-    agent.write("tags", &format!("{},", agent.read("tags")));
+    agent.write("tags", &format!("{}, x", agent.read("tags")));
     let output = agent.cli(&["drain", "-off"]);
     assert!(output.stderr.contains("could not be saved"), "{output:?}");
 }

@@ -119,9 +119,9 @@ fn all_errors_of_all_files_are_reported_at_once() {
     assert_eq!(found.code, Some(1), "{found:?}");
     let text = &found.stdout;
     for wanted in [
-        "error: Error decoding 'bad.json': 2 error(s) decoding:",
-        "'' has invalid keys: nosuch",
-        "error: Error decoding 'cut.json': unexpected EOF",
+        "error: Error decoding 'bad.json': 2 errors:",
+        "* line 1: unknown key 'nosuch'",
+        "error: Error decoding 'cut.json': line 1: invalid JSON",
         "error: Error decoding 'd/1.json'",
         "error: Error decoding 'd/3.json'",
         "error: Error reading 'missing.json': open missing.json: no such file or directory",

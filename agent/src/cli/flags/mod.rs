@@ -1,16 +1,14 @@
 //! Go's flag syntax, which Serf's command line has, as an adapter over clap.
 //!
 //! A command declares its flags as a [`clap::Command`], with the functions below. [`parse`] parses the arguments by
-//! Go's rules, with Go's error messages, and passes them to clap in an unambiguous form.
+//! Go's rules, with Go's error messages, and passes them to clap in an unambiguous form. Unlike Go, it refuses a flag
+//! that would have no effect.
 
-pub(super) mod joined;
-pub(super) mod mistyped_keys;
 pub(super) mod powershell;
-pub(super) mod stray;
+mod unused;
 
 use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
-use std::io::{IsTerminal, Write};
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
@@ -56,8 +54,8 @@ fn scalar(name: &'static str, help: &'static str) -> Arg {
 pub struct Flags {
     matches: ArgMatches,
     words: Vec<OsString>,
-    /// A warning for each flag that has taken the next flag as its value.
-    warnings: Vec<String>,
+    /// The name and the value of each flag, in the order of the command line.
+    given: Vec<(String, String)>,
 }
 
 impl Flags {
@@ -118,11 +116,9 @@ impl Flags {
         &self.words
     }
 
-    /// Prints the warnings even without a terminal, because an unset variable in a script or unit is a common cause.
-    fn print_warnings(&self) {
-        for warning in &self.warnings {
-            let _ = writeln!(std::io::stderr(), "Warning: {warning}");
-        }
+    /// The name and the value of each flag, including those that a later one overrides.
+    pub fn given(&self) -> &[(String, String)] {
+        &self.given
     }
 }
 
@@ -163,17 +159,31 @@ impl FlagError {
 /// Parses the arguments after the command's name. Parsing stops at the first error, at the first argument that is not a
 /// flag, or after `--`.
 ///
-/// Flags after the first positional argument are positional arguments too, as in Serf. On a terminal, a warning names
-/// them.
+/// One of the command's flags among the positional arguments is an error, unless `--` precedes it.
 pub fn parse(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
-    let late = misplaced_flags(&command, words);
-    let flags = parse_leading(command, words)?;
-    flags.print_warnings();
-    if std::io::stderr().is_terminal() {
-        for word in late {
-            eprintln!("Warning: {word} is treated as an argument, not a flag; put flags before arguments");
-        }
+    let late = after_leading_flags(&command, words);
+    let end = late.iter().position(|word| word == "--");
+    let mut unprotected = late.iter().take(end.unwrap_or(late.len()));
+    if let Some(name) = unprotected.find_map(|word| find(&command, word)?.get_long()) {
+        return Err(FlagError::Bad(format!(
+            "-{name} follows an argument, so it would have no effect; put flags first, or write -- before an \
+             argument that only looks like a flag"
+        )));
     }
+
+    let mut flags = parse_leading(command, words)?;
+    // A last `--` is an argument, such as a payload.
+    if let Some(end) = end.filter(|end| end + 1 < flags.words.len()) {
+        flags.words.remove(end);
+    }
+    Ok(flags)
+}
+
+/// Like [`parse`], for a command that takes no positional arguments.
+pub(super) fn parse_only_flags(define: fn() -> Command, words: &[OsString]) -> Result<Flags, super::Failure> {
+    let flags = parse_leading(define(), words)?;
+    let checked = flags.refuse_arguments(define, words);
+    checked.map_err(|problem| super::Failure::error(problem.about("Error")))?;
     Ok(flags)
 }
 
@@ -217,30 +227,14 @@ pub(super) fn after_leading_flags<'a>(command: &Command, words: &'a [OsString]) 
     rest.as_slice()
 }
 
-/// The command's flags that appear after the first positional argument. Only boolean flags keep their value, because
-/// any other could be a key or a token.
-fn misplaced_flags(command: &Command, words: &[OsString]) -> Vec<String> {
-    let shown = |word: &OsString| {
-        let arg = find(command, word)?;
-        let word = word.to_string_lossy();
-        Some(match word.split_once('=') {
-            Some((name, _)) if !is_boolean(arg) => name.to_owned(),
-            _ => hide_keys(&word),
-        })
-    };
-    let rest = after_leading_flags(command, words);
-    rest.iter().filter_map(shown).collect()
-}
-
-/// Like [`parse`], but without warnings.
+/// Like [`parse`], but does not look at the positional arguments.
 pub fn parse_leading(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
     let command = command
         .no_binary_name(true)
         .disable_help_flag(true)
         .args_override_self(true);
 
-    let mut warnings = Vec::new();
-    let mut normalized: Vec<OsString> = Vec::new();
+    let mut given = Vec::new();
     let mut rest = words.iter();
     while let Some(text) = rest.as_slice().first().and_then(|word| flag_text(word)) {
         let word = rest.next().map(|word| word.to_string_lossy()).unwrap_or_default();
@@ -268,7 +262,7 @@ pub fn parse_leading(command: Command, words: &[OsString]) -> Result<Flags, Flag
                 let next = rest
                     .next()
                     .ok_or_else(|| invalid(format!("flag needs an argument: -{name}")))?;
-                warnings.extend(flag_as_value_warning(&command, name, next));
+                unused::refuse_flag_as_value(&command, name, next)?;
                 utf8(next).ok_or_else(|| {
                     invalid(format!(
                         "invalid value {} for flag -{name}: not valid UTF-8",
@@ -278,39 +272,23 @@ pub fn parse_leading(command: Command, words: &[OsString]) -> Result<Flags, Flag
             }
         };
         check_value(arg, name, &value)?;
-        normalized.push(format!("--{name}={value}").into());
+        given.push((name.to_owned(), value));
     }
 
     let words = rest.cloned().collect();
+    let normalized = given.iter().map(|(name, value)| format!("--{name}={value}"));
     let matches = command
         .try_get_matches_from(normalized)
         .map_err(|error| invalid(error.to_string()))?;
     Ok(Flags {
         matches,
         words,
-        warnings,
+        given,
     })
-}
-
-/// A warning if the separate value of the flag `name` is another flag. It omits that flag's value, which may be a secret.
-fn flag_as_value_warning(command: &Command, name: &str, value: &OsStr) -> Option<String> {
-    let taken = find(command, value)?.get_long()?;
-    Some(format!(
-        "-{taken} is treated as the value of -{name}, not as a flag; write -{name}=VALUE"
-    ))
 }
 
 /// Like [`parse`], but also accepts flags between and after the positional arguments, up to `--`. Returns both.
 pub fn parse_interspersed(
-    define: fn() -> Command,
-    words: &[OsString],
-) -> Result<(Flags, Vec<OsString>), FlagError> {
-    let (flags, positionals) = parse_interspersed_quietly(define, words)?;
-    flags.print_warnings();
-    Ok((flags, positionals))
-}
-
-fn parse_interspersed_quietly(
     define: fn() -> Command,
     words: &[OsString],
 ) -> Result<(Flags, Vec<OsString>), FlagError> {
@@ -477,10 +455,7 @@ mod tests {
 
         assert_eq!(try_parse(&["-name="]).unwrap().string("name"), Some(""));
         assert_eq!(try_parse(&["-name", ""]).unwrap().string("name"), Some(""));
-        assert_eq!(
-            try_parse(&["-name", "-detailed"]).unwrap().string("name"),
-            Some("-detailed")
-        );
+        assert_eq!(try_parse(&["-name", "-5"]).unwrap().string("name"), Some("-5"));
         assert_eq!(try_parse(&["-name=a=b"]).unwrap().string("name"), Some("a=b"));
     }
 
@@ -494,42 +469,37 @@ mod tests {
     }
 
     #[test]
-    fn flags_end_at_a_positional_argument_or_two_dashes() {
-        assert_eq!(
-            try_parse(&["a", "-detailed"]).unwrap().words(),
-            ["a", "-detailed"]
-        );
-        assert_eq!(try_parse(&["--", "-detailed"]).unwrap().words(), ["-detailed"]);
-        assert_eq!(
-            try_parse(&["-", "-detailed"]).unwrap().words(),
-            ["-", "-detailed"]
-        );
-        assert_eq!(try_parse(&["", "-detailed"]).unwrap().words(), ["", "-detailed"]);
+    fn a_flag_that_would_have_no_effect_is_refused() {
+        for (words, expected) in [
+            (
+                &["deploy", "-detailed=false"][..],
+                "-detailed follows an argument",
+            ),
+            (&["-name", "x", "-", "--tag", "y"], "-tag follows an argument"),
+            (&["", "-name=x", "--"], "-name follows an argument"),
+            (
+                &["-name", "-detailed"],
+                "-name has no value, so it would take -detailed",
+            ),
+        ] {
+            let error = try_parse(words).unwrap_err().line().unwrap();
+            assert!(error.starts_with(expected), "{words:?}: {error}");
+        }
     }
 
     #[test]
-    fn detects_flags_after_positional_arguments() {
-        let late = |words: &[&str]| {
-            let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-            misplaced_flags(&command(), &words)
-        };
-        assert_eq!(
-            late(&["deploy", "-detailed=false", "--name"]),
-            ["-detailed=false", "--name"]
-        );
-        assert_eq!(
-            late(&["-name", "x", "-detailed", "deploy", "-tag", "y"]),
-            ["-tag"]
-        );
-
-        let nothing: [&[&str]; 4] = [
-            &["-name", "-detailed", "deploy", "-5", "-unknown"],
-            &["--", "deploy", "-detailed"],
-            &["-detailed"],
-            &["deploy", "detailed", "-"],
-        ];
-        for words in nothing {
-            assert!(late(words).is_empty(), "{words:?}");
+    fn two_dashes_protect_an_argument_and_other_dashes_pass() {
+        for (words, expected) in [
+            (&["--", "deploy", "-detailed"][..], &["deploy", "-detailed"][..]),
+            (&["deploy", "--", "-detailed"], &["deploy", "-detailed"]),
+            (&["--", "--", "a"], &["--", "a"]),
+            (&["deploy", "--"], &["deploy", "--"]),
+            (
+                &["-name=-tag", "deploy", "-5", "-unknown", "-"],
+                &["deploy", "-5", "-unknown", "-"],
+            ),
+        ] {
+            assert_eq!(try_parse(words).unwrap().words(), expected, "{words:?}");
         }
     }
 

@@ -45,7 +45,7 @@ pub fn rejoin(define: fn() -> Command, words: &[OsString]) -> Vec<OsString> {
 }
 
 /// True if these words look like the two parts of one flag.
-pub fn looks_split(flag: &OsStr, next: &OsStr) -> bool {
+pub(super) fn looks_split(flag: &OsStr, next: &OsStr) -> bool {
     let flag = flag.to_string_lossy();
     flag.starts_with('-')
         && flag.contains('=')
@@ -76,7 +76,7 @@ fn is_filter(flag: &OsStr) -> bool {
 /// True if the command can use the first word of `rest`, which starts with `.` or `[`, after `before` other positional
 /// arguments.
 fn can_be_positional(define: fn() -> Command, before: usize, rest: &[OsString]) -> bool {
-    let is_last = || flags::parse_interspersed_quietly(define, rest).is_ok_and(|(_, words)| words.len() == 1);
+    let is_last = || flags::parse_interspersed(define, rest).is_ok_and(|(_, words)| words.len() == 1);
     match define().get_name() {
         "event" | "query" | "rtt" => rest.len() <= 2,
         "force-leave" | "from-serf" | "owner" | "ping" | "render" => rest.len() == 1,

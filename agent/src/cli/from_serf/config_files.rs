@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 
 use super::source::Source;
 use crate::daemon::config::encode::encode;
+use crate::daemon::config::json;
 use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, Options};
 use crate::go;
 use fyrd_runtime::problem::Problem;
@@ -53,8 +54,10 @@ pub fn convert(source: &Source, moved: &Options) -> Result<ConfigFiles, Problem>
     let mut renamed = Vec::new();
     for (path, name) in source.files.iter().zip(names) {
         let content = Zeroizing::new(fs::read(path).map_err(|error| go::open_error(path, &error))?);
-        let parsed = go::parse_first(Text::decode(&content).as_str().as_bytes())?;
-        let original = parsed.as_object().cloned().unwrap_or_default();
+        let text = Text::decode(&content).map_err(|error| format!("{path}: {error}"))?;
+        let mut errors = json::Errors::default();
+        let original = json::into_map(json::parse_object(text.as_str(), &mut errors));
+        errors.into_result().map_err(|problem| problem.about(path))?;
         let mut copy = original.clone();
         copy.retain(is_kept);
         if name == HOST_FILE {

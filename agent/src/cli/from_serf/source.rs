@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::unit::{self, OTHER_SUPERVISORS, Unit};
 use crate::cli::agent;
-use crate::cli::flags::{self, FlagError, joined, mistyped_keys};
+use crate::cli::flags::{self, FlagError};
 use crate::daemon::config::files;
 use crate::daemon::config::options::Options;
 use crate::go;
@@ -32,7 +32,6 @@ pub struct Source {
 pub struct CommandLine {
     pub paths: Vec<String>,
     pub flags: Options,
-    has_ignored_args: bool,
 }
 
 impl Source {
@@ -55,9 +54,6 @@ impl Source {
             }
             line = CommandLine::of(unit)?;
             std::env::set_current_dir(unit.working_directory()).map_err(|error| go::os_error(&error))?;
-        }
-        if line.has_ignored_args {
-            unread.push("an argument is not a flag, so the agent ignores it and all later ones".to_owned());
         }
 
         let is_known = |directory: &Path| line.paths.iter().any(|path| Path::new(path) == directory);
@@ -107,21 +103,21 @@ impl CommandLine {
     pub fn of(unit: &Unit) -> Result<CommandLine, Problem> {
         let about = format!("cannot convert the flags of {}", unit.name);
         let words = unit.agent_arguments()?;
-        mistyped_keys::reject_if_taken_as_value(&agent::define(), &words)
-            .map_err(|problem| problem.about(&about))?;
         let flags = flags::parse_leading(agent::define(), &words).map_err(|error| match error {
             FlagError::Unknown(name) => format!("{about}: unknown flag -{name}"),
             // The parser quotes the argument, which may be a key.
             _ => format!("{about}: one is invalid; 'fyrd validate' with the same flags names it"),
         })?;
 
-        let mut options = agent::options(&flags).map_err(|problem| problem.about(about))?;
-        options.embedded_settings = joined::embedded_settings(&words);
+        // Serf runs without the flags after a stray argument, which its operator may not know.
+        let checked = flags.refuse_arguments(agent::define, &words);
+        checked.map_err(|problem| problem.about(&about))?;
+
+        let options = agent::options(&flags).map_err(|problem| problem.about(about))?;
         let variables = unit.variables();
         Ok(CommandLine {
             paths: agent::paths(&flags, |name| variables.get(name).cloned()),
             flags: options,
-            has_ignored_args: !flags.words().is_empty(),
         })
     }
 

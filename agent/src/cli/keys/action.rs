@@ -66,18 +66,16 @@ impl KeyChange {
 
 impl Action {
     pub fn parse(line: &[OsString]) -> Result<(Action, Flags), Failure> {
-        // Serf's form ignores everything from the first positional argument on. In the form with subcommands,
-        // flags may follow arguments.
+        // Serf's form has only flags. In the form with subcommands, flags may follow arguments.
         let (flags, words) = match serf_operation(&flags::parse_leading(define(), line)?)? {
-            Some(_) => (flags::parse(define(), line)?, Vec::new()),
+            Some(_) => (flags::parse_only_flags(define, line)?, Vec::new()),
             None => flags::parse_interspersed(define, line)?,
         };
         let serf = serf_operation(&flags)?;
         let is_here = flags.is_set("here");
 
         // Ignoring -without would give the key to the very host that must not get it.
-        let is_without = |word: &OsString| word.to_string_lossy().contains("-without");
-        let locks_out = !flags.list("without").is_empty() || flags.words().iter().any(is_without);
+        let locks_out = !flags.list("without").is_empty();
         let is_rotation = serf.is_none() && !is_here && words.first().is_some_and(|verb| verb == "rotate");
 
         // Ignoring -out would leave an old key in a file that the user takes for updated.
@@ -293,11 +291,7 @@ mod tests {
             );
         }
 
-        // As with Serf, everything from the first argument on is ignored.
-        assert!(matches!(
-            parse("-list junk -nosuch"),
-            Ok((Action::SerfFlag(..), _))
-        ));
+        assert!(matches!(parse("-list junk"), Err(Failure::Error(_))));
         assert!(matches!(parse("junk -list"), Ok((Action::SerfFlag(..), _))));
         assert!(matches!(
             parse("rotate -nosuch"),
@@ -323,7 +317,6 @@ mod tests {
             ("-install=abc -here", HERE_USAGE_ERROR),
             ("list -here -install=abc", HERE_USAGE_ERROR),
             ("-without=b -install=abc", WITHOUT_USAGE_ERROR),
-            ("-install=abc rotate -without=b", WITHOUT_USAGE_ERROR),
             ("rotate -without=b -install=abc", WITHOUT_USAGE_ERROR),
             ("rotate -without=b abc", WITHOUT_USAGE_ERROR),
             ("install -here -without=b", WITHOUT_USAGE_ERROR),

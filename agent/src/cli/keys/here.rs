@@ -6,10 +6,10 @@
 //! See [`crate::cli::keys`] for the term *recovery token*.
 
 use std::ffi::OsString;
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 
 use fyrd_keys::Key;
-use fyrd_keys::text::Text;
+use fyrd_keys::text::{Text, read_at_most};
 use zeroize::Zeroizing;
 
 use super::agent_state;
@@ -31,7 +31,7 @@ const EMPTY_INPUT_ADVICE: &str = "run 'fyrd keys install -here <FILE' with the s
 
 /// The maximum size of standard input. It allows for a pasted email with the recovery tokens of a few hundred
 /// hosts.
-const MAX_INPUT_BYTES: u64 = 128 << 10;
+const MAX_INPUT_BYTES: usize = 128 << 10;
 
 /// Builds the request from the subcommand and its argument. `install` reads its key from standard input.
 pub(super) fn read_request(words: &[OsString]) -> Result<OwnKeysRequest, Failure> {
@@ -120,17 +120,13 @@ fn build_request(
 /// Reads one key as `keygen` prints it or as an editor saves it. Input that contains a recovery token is
 /// returned unchanged.
 pub(super) fn read_key(input: impl Read, advice_if_empty: &str) -> Result<Zeroizing<String>, Problem> {
-    // Allocate for the largest input at once: a reallocation would leave a copy of the key in freed memory.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_INPUT_BYTES as usize + 1));
-    let read = input.take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes);
-    read.map_err(|error| go::os_error(&error))?;
-    if bytes.len() as u64 > MAX_INPUT_BYTES {
-        return Err(
-            format!("standard input is longer than {MAX_INPUT_BYTES} bytes; expected one key").into(),
-        );
-    }
-
-    let text = Text::decode(&bytes);
+    let bytes = read_at_most(input, MAX_INPUT_BYTES).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => {
+            format!("standard input is longer than {MAX_INPUT_BYTES} bytes; expected one key")
+        }
+        _ => go::os_error(&error),
+    })?;
+    let text = Text::decode(&bytes).map_err(|error| format!("standard input: {error}"))?;
     if recovery_token::contains_token(text.as_str()) {
         return Ok(Zeroizing::new(text.as_str().to_owned()));
     }

@@ -81,7 +81,7 @@ pub(super) fn define() -> Command {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let flags = flags::parse(define(), words)?;
+    let flags = flags::parse_only_flags(define, words)?;
     let mut tags = flags.list("tag");
     if let Some(role) = flags.string("role").filter(|role| !role.is_empty()) {
         terminal.line("Deprecation warning: 'Role' has been replaced with 'Tags'");

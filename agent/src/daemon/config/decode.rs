@@ -1,17 +1,15 @@
-//! Decodes a JSON configuration file into options, with the same rules and error messages as Serf.
+//! Decodes a JSON configuration file into options. As in Serf, keys ignore case, and null counts as missing.
 //!
-//! Each error has Serf's wording, and most have a cause with the file name and line number.
-//!
-//! See [`crate::daemon::config`] for the terms *cause* and *definition*.
+//! See [`crate::daemon::config`] for the term *definition*.
 
-use fyrd_core::serf::Tags;
 use fyrd_keys::text::Text;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::daemon::config::error::JsonSource;
-use crate::daemon::config::options::{Entry, OptionKind, Options, TABLE, parse_duration};
+use super::json::{self, Content, Errors, Json, Object};
+use super::options::{
+    ENCRYPTION_KEY_OPTIONS, Entry, OptionKind, Options, PLAINTEXT_ADVICE, TABLE, parse_duration,
+};
 use crate::definition::{expected_duration, quoted};
-use crate::go;
 use crate::secret::Secret;
 use crate::suggest::suggest;
 use fyrd_runtime::problem::Problem;
@@ -19,211 +17,162 @@ use fyrd_runtime::problem::Problem;
 /// The key of the only nested object of options.
 const MDNS_KEY: &str = "mdns";
 
+/// What a configuration file says.
+pub(super) struct Decoded {
+    pub options: Options,
+    /// The keys among [`ENCRYPTION_KEY_OPTIONS`] that the file has, even if they are empty.
+    pub key_options: Vec<String>,
+}
+
 /// Parses the content of a configuration file.
 pub fn decode(content: &[u8]) -> Result<Options, Problem> {
-    let text = Text::decode(content);
-    decode_source(JsonSource {
-        path: "",
-        text: text.as_str(),
-    })
+    let text = Text::decode(content).map_err(|error| error.to_string())?;
+    Ok(decode_text(text.as_str())?.options)
 }
 
 /// Parses the text of a configuration file. If several keys are wrong, the error has a line for each.
-pub(super) fn decode_source(source: JsonSource<'_>) -> Result<Options, Problem> {
-    let value = go::parse_first(source.text.as_bytes())
-        .map_err(|problem| problem.with_causes(explain_invalid_json(source)))?;
-    let object = match value {
-        Value::Null => return Ok(Options::default()),
-        Value::Object(object) => object,
-        other => return Err(format!("'' expected a map, got '{}'", go::kind(&other)).into()),
+pub(super) fn decode_text(text: &str) -> Result<Decoded, Problem> {
+    let mut errors = Errors::default();
+    let object = json::parse_object(text, &mut errors);
+
+    // Serf starts with the part of such a file that it can use, so the host may never have had the key in it.
+    let names_key = || {
+        ENCRYPTION_KEY_OPTIONS
+            .iter()
+            .any(|key| text.to_lowercase().contains(key))
     };
+    let may_gain_key = text.trim().is_empty() || errors.drops_settings && names_key();
+
+    let is_key_option = |key: &&String| ENCRYPTION_KEY_OPTIONS.contains(&&*key.to_lowercase());
+    let key_options = object.keys().filter(is_key_option).cloned().collect();
     let mut decoder = Decoder {
-        source,
         options: Options::default(),
-        errors: Vec::new(),
-        causes: Vec::new(),
-        unparsed_durations: Vec::new(),
+        errors,
     };
     decoder.decode_object("", object);
-    decoder.finish()
+
+    let Decoder { options, errors } = decoder;
+    let advice = may_gain_key.then(|| PLAINTEXT_ADVICE.to_owned());
+    errors
+        .into_result()
+        .map_err(|problem| problem.with_causes(advice))?;
+    Ok(Decoded { options, key_options })
 }
 
-fn explain_invalid_json(source: JsonSource<'_>) -> Option<String> {
-    if source.text.trim().is_empty() {
-        let path = source.path;
-        return Some(format!(
-            "'{path}' is empty; restore its settings, or write {{}} to it for none"
-        ));
-    }
-    source.explain_syntax_error()
-}
-
-/// The state of the parser: the options so far, and the errors.
-struct Decoder<'a> {
-    source: JsonSource<'a>,
+/// The options so far, and the errors.
+struct Decoder {
     options: Options,
-    /// The errors, worded as in Serf.
-    errors: Vec<String>,
-    /// Advice for each error, with the file and the line number.
-    causes: Vec<String>,
-    /// The unparsed durations. They are parsed last, so that errors in other keys are reported first.
-    unparsed_durations: Vec<(&'static Entry, String)>,
+    errors: Errors,
 }
 
-impl Decoder<'_> {
-    /// Parses the known keys of an object. `group` is the object's key, or empty for the top level.
-    fn decode_object(&mut self, group: &str, mut object: Map<String, Value>) {
+impl Decoder {
+    /// Parses the keys of an object. `group` is the object's key, or empty for the top level.
+    fn decode_object(&mut self, group: &str, mut object: Object) {
         let known = TABLE
             .iter()
             .filter(|entry| !entry.key.is_empty() && group_and_key(entry).0 == group);
         for entry in known {
-            let key = group_and_key(entry).1;
-            if let Some(value) = remove_ignoring_case(&mut object, key) {
-                let path = if group.is_empty() {
-                    key.to_owned()
-                } else {
-                    format!("{group}.{key}")
-                };
-                self.decode_value(entry, &path, value);
+            if let Some(json) = remove_ignoring_case(&mut object, group_and_key(entry).1) {
+                self.decode_value(entry, json);
                 entry.note_if_turned_off(&mut self.options);
             }
         }
 
-        if group.is_empty() {
-            match remove_ignoring_case(&mut object, MDNS_KEY) {
-                None => {}
-                Some(Value::Object(inner)) => self.decode_object(MDNS_KEY, inner),
-                Some(other) => self.errors.push(expected_map_error(MDNS_KEY, &other)),
+        if group.is_empty()
+            && let Some(json) = remove_ignoring_case(&mut object, MDNS_KEY)
+        {
+            match json.content {
+                Content::Object(inner) => self.decode_object(MDNS_KEY, inner),
+                _ => self.errors.add(
+                    json.line,
+                    "mdns takes an object, such as {\"interface\": \"eth0\"}",
+                ),
             }
         }
 
-        if !object.is_empty() {
-            let mut unknown: Vec<String> = object.into_iter().map(|(key, _)| key).collect();
-            unknown.sort();
-            for key in &unknown {
-                let about = format!("unknown key '{key}'; {}", unknown_key_advice(group, key));
-                let keys = [group, key];
-                let keys = if group.is_empty() { &keys[1..] } else { &keys[..] };
-                self.causes.push(self.source.message_at_key(keys, &about));
-            }
+        for (key, json) in object {
+            let advice = unknown_key_advice(group, &key);
             self.errors
-                .push(format!("'{group}' has invalid keys: {}", unknown.join(", ")));
+                .add(json.line, format!("unknown key '{key}'; {advice}"));
         }
     }
 
-    fn decode_value(&mut self, entry: &'static Entry, path: &str, value: Value) {
-        let options = &mut self.options;
-        match (&entry.kind, value) {
-            (OptionKind::Text(place), Value::String(text)) => *place(options) = text,
-            (OptionKind::Secret(place), Value::String(text)) => *place(options) = Secret::new(text),
-            (OptionKind::Time(_), Value::String(text)) => self.unparsed_durations.push((entry, text)),
-            (OptionKind::Switch(place), Value::Bool(flag)) => *place(options) = flag,
-            (OptionKind::Choice(place), Value::Bool(flag)) => *place(options) = Some(flag),
-            (OptionKind::Number(place) | OptionKind::Bytes(place), Value::Number(number)) => {
+    fn decode_value(&mut self, entry: &Entry, json: Json) {
+        let Decoder { options, errors } = self;
+        let Json { line, content } = json;
+        let key = group_and_key(entry).1;
+        match (&entry.kind, content) {
+            (OptionKind::Text(place), Content::Scalar(Value::String(text))) => *place(options) = text,
+            (OptionKind::Secret(place), Content::Scalar(Value::String(text))) => {
+                *place(options) = Secret::new(text)
+            }
+            (OptionKind::Time(_), Content::Scalar(Value::String(text))) if text.is_empty() => {}
+            (OptionKind::Time(place), Content::Scalar(Value::String(text))) => {
+                match parse_duration(&text, || format!("\"{text}\"")) {
+                    Ok(time) => *place(options) = time,
+                    Err(error) => {
+                        let reason = Problem::from(error);
+                        errors.add(
+                            line,
+                            format!("{reason}; {key} takes {}", expected_duration(&text)),
+                        );
+                    }
+                }
+            }
+            (OptionKind::Switch(place), Content::Scalar(Value::Bool(flag))) => *place(options) = flag,
+            (OptionKind::Choice(place), Content::Scalar(Value::Bool(flag))) => *place(options) = Some(flag),
+            (
+                OptionKind::Number(place) | OptionKind::Bytes(place),
+                Content::Scalar(Value::Number(number)),
+            ) => {
                 *place(options) = truncate_to_i64(&number);
             }
-            (OptionKind::Count(place), Value::Number(number)) => {
+            (OptionKind::Count(place), Content::Scalar(Value::Number(number))) => {
                 *place(options) = truncate_to_i64(&number).max(0)
             }
-            (OptionKind::List(place), Value::Array(items)) => {
+            (OptionKind::List(place) | OptionKind::Definitions(place), Content::List(items)) => {
                 let items = items.into_iter().enumerate();
-                let texts =
-                    items.filter_map(|(index, item)| self.decode_string_item(path, &index.to_string(), item));
-                let texts: Vec<String> = texts.collect();
-                *place(&mut self.options) = texts;
+                let texts = items.filter_map(|(index, item)| decode_item(entry, index, item, errors));
+                *place(options) = texts.collect();
             }
-            (OptionKind::Definitions(place), Value::Array(items)) => {
-                let items = items.into_iter().enumerate();
-                let texts = items.filter_map(|(index, item)| match item {
-                    Value::Object(_) => self.decode_definition(entry, index, &item),
-                    other => self.decode_string_item(path, &index.to_string(), other),
-                });
-                let texts: Vec<String> = texts.collect();
-                *place(&mut self.options) = texts;
-            }
-            (OptionKind::Tags(place), Value::Object(object)) => {
-                let tags = object.into_iter();
-                let tags = tags
-                    .filter_map(|(name, value)| Some((self.decode_string_item(path, &name, value)?, name)));
-                let tags: Tags = tags.map(|(value, name)| (name, value)).collect();
-                *place(&mut self.options) = tags;
+            (OptionKind::Tags(place), Content::Object(object)) => {
+                *place(options) = super::tags_file::decode_tags(object, errors);
             }
             (OptionKind::Source | OptionKind::Ignored, _) => {}
-            (kind, other) => {
+            (kind, content) => {
                 let wanted = match entry.example {
-                    "" => describe_expected_type(kind, &other),
+                    "" => describe_expected_type(kind, &Json { line, content }.into_value()),
                     example => format!("a list, such as {example}"),
                 };
-                let about = format!("{path} takes {wanted}");
-                let keys: Vec<&str> = path.split('.').collect();
-                self.causes.push(self.source.message_at_key(&keys, &about));
-                self.errors.push(type_mismatch_error(path, kind, &other));
+                errors.add(line, format!("{key} takes {wanted}"));
             }
         }
     }
+}
 
-    /// Validates a JSON object that defines a handler, a health check or a template, and returns it as a JSON
-    /// string. If it is invalid, records the error and returns `None`.
-    fn decode_definition(&mut self, entry: &Entry, index: usize, object: &Value) -> Option<String> {
-        let text = object.to_string();
-        let Err(wrong) = (entry.validate_definition)(&text) else {
-            return Some(text);
-        };
-        let about = format!("{}[{index}]: {wrong}", entry.key);
-        let index = index.to_string();
-        let keys = [Some(entry.key), Some(&*index), wrong.key.as_deref()];
-        let keys: Vec<&str> = keys.into_iter().flatten().collect();
-        self.causes.push(self.source.message_at_key(&keys, &about));
-        self.errors.push(about);
-        None
-    }
+/// Decodes an element of a list. An object that defines a handler, a health check or a template is validated, and
+/// returned as JSON.
+fn decode_item(entry: &Entry, index: usize, item: Json, errors: &mut Errors) -> Option<String> {
+    let name = format!("{}[{index}]", entry.key);
+    let (OptionKind::Definitions(_), Content::Object(object)) = (&entry.kind, &item.content) else {
+        return item.into_string(name, errors);
+    };
 
-    /// Decodes a string that is an element of a list or an object. Null becomes an empty string.
-    fn decode_string_item(&mut self, path: &str, item: &str, value: Value) -> Option<String> {
-        match value {
-            Value::String(text) => Some(text),
-            Value::Null => Some(String::new()),
-            other => {
-                let keys = [path, item];
-                let path = format!("{path}[{item}]");
-                let about = format!("{path} takes {}", quoted(&other));
-                self.causes.push(self.source.message_at_key(&keys, &about));
-                self.errors.push(unconvertible_type_error(
-                    &path,
-                    "string",
-                    &other,
-                    &go::show(&other),
-                ));
-                None
-            }
-        }
-    }
-
-    fn finish(mut self) -> Result<Options, Problem> {
-        if !self.errors.is_empty() {
-            self.errors.sort();
-            let list: Vec<String> = self.errors.iter().map(|error| format!("\n* {error}")).collect();
-            let text = format!("{} error(s) decoding:\n{}", list.len(), list.concat());
-            return Err(Problem::from(text).with_causes(self.causes));
-        }
-
-        for (entry, text) in self.unparsed_durations {
-            if let OptionKind::Time(place) = entry.kind
-                && !text.is_empty()
-            {
-                let time = parse_duration(&text, || format!("{} = \"{text}\"", entry.key));
-                *place(&mut self.options) = time.map_err(|error| {
-                    let about = format!(
-                        "{} is \"{text}\", but takes {}",
-                        entry.key,
-                        expected_duration(&text)
-                    );
-                    Problem::from(error).with_causes([self.source.message_at_key(&[entry.key], &about)])
-                })?;
-            }
-        }
-        Ok(self.options)
-    }
+    let first_line = item.line;
+    let lines: Vec<(String, usize)> = object
+        .iter()
+        .map(|(key, json)| (key.clone(), json.line))
+        .collect();
+    let text = item.into_value().to_string();
+    let Err(wrong) = (entry.validate_definition)(&text) else {
+        return Some(text);
+    };
+    let of_key = lines.iter().find(|(key, _)| Some(key) == wrong.key.as_ref());
+    errors.add(
+        of_key.map_or(first_line, |(_, line)| *line),
+        format!("{name}: {wrong}"),
+    );
+    None
 }
 
 /// Describes the type that an option expects, for the error about a `value` of the wrong type.
@@ -282,43 +231,15 @@ fn unknown_key_advice(group: &str, key: &str) -> String {
 
 /// Removes a key from an object and returns its value. Tries an exact match first, then a case-insensitive
 /// one. A null value is treated as missing.
-fn remove_ignoring_case(object: &mut Map<String, Value>, key: &str) -> Option<Value> {
-    let value = object.remove(key).or_else(|| {
+fn remove_ignoring_case(object: &mut Object, key: &str) -> Option<Json> {
+    let json = object.remove(key).or_else(|| {
         let spelled = object
             .keys()
             .find(|candidate| candidate.to_lowercase() == key)?
             .clone();
         object.remove(&spelled)
     });
-    value.filter(|value| !value.is_null())
-}
-
-fn type_mismatch_error(path: &str, kind: &OptionKind, value: &Value) -> String {
-    let expected = match kind {
-        OptionKind::List(_) | OptionKind::Definitions(_) => {
-            let got = go::kind(value);
-            return format!("'{path}': source data must be an array or slice, got {got}");
-        }
-        OptionKind::Tags(_) => return expected_map_error(path, value),
-        OptionKind::Secret(_) => return unconvertible_type_error(path, "string", value, "***"),
-        OptionKind::Switch(_) | OptionKind::Choice(_) => "bool",
-        OptionKind::Number(_) | OptionKind::Count(_) | OptionKind::Bytes(_) => "int",
-        OptionKind::Text(_) | OptionKind::Time(_) | OptionKind::Source | OptionKind::Ignored => "string",
-    };
-    unconvertible_type_error(path, expected, value, &go::show(value))
-}
-
-fn expected_map_error(path: &str, value: &Value) -> String {
-    format!("'{path}' expected a map, got '{}'", go::kind(value))
-}
-
-fn unconvertible_type_error(path: &str, expected: &str, value: &Value, shown: &str) -> String {
-    let got = match value {
-        Value::Array(_) => "[]interface {}",
-        Value::Object(_) => "map[string]interface {}",
-        other => go::kind(other),
-    };
-    format!("'{path}' expected type '{expected}', got unconvertible type '{got}', value: '{shown}'")
+    json.filter(|json| json.content != Content::Scalar(Value::Null))
 }
 
 /// Truncates a JSON number to an integer. A number that is too large becomes `i64::MAX`, which a later check
@@ -333,6 +254,8 @@ fn truncate_to_i64(number: &serde_json::Number) -> i64 {
 mod tests {
     use std::time::Duration;
 
+    use fyrd_core::serf::Tags;
+
     use super::*;
     use crate::events::spec::HandlerSpec;
     use crate::scripts::shell::Shell;
@@ -342,64 +265,18 @@ mod tests {
     }
 
     #[test]
-    fn invalid_files_get_the_same_error_messages_as_in_serf() {
-        #[rustfmt::skip]
-        let table = [
-            ("[]", "'' expected a map, got 'slice'"),
-            ("\"x\"", "'' expected a map, got 'string'"),
-            ("5", "'' expected a map, got 'float64'"),
-            (r#"{"foo":1,"Bar":2,"bind":true,"node_name":5}"#,
-             "3 error(s) decoding:\n\n* '' has invalid keys: Bar, foo\n* 'bind' expected type 'string', got \
-              unconvertible type 'bool', value: 'true'\n* 'node_name' expected type 'string', got \
-              unconvertible type 'float64', value: '5'"),
-            (r#"{"bind":[1,"a"]}"#,
-             "1 error(s) decoding:\n\n* 'bind' expected type 'string', got unconvertible type '[]interface \
-              {}', value: '[1 a]'"),
-            (r#"{"enable_syslog":"yes"}"#,
-             "1 error(s) decoding:\n\n* 'enable_syslog' expected type 'bool', got unconvertible type \
-              'string', value: 'yes'"),
-            (r#"{"protocol":"5"}"#,
-             "1 error(s) decoding:\n\n* 'protocol' expected type 'int', got unconvertible type 'string', \
-              value: '5'"),
-            (r#"{"start_join":"a"}"#,
-             "1 error(s) decoding:\n\n* 'start_join': source data must be an array or slice, got string"),
-            (r#"{"event_handlers":[1]}"#,
-             "1 error(s) decoding:\n\n* 'event_handlers[0]' expected type 'string', got unconvertible type \
-              'float64', value: '1'"),
-            (r#"{"tags":[]}"#, "1 error(s) decoding:\n\n* 'tags' expected a map, got 'slice'"),
-            (r#"{"tags":{"a":1}}"#,
-             "1 error(s) decoding:\n\n* 'tags[a]' expected type 'string', got unconvertible type 'float64', \
-              value: '1'"),
-            (r#"{"retry_interval":"5"}"#, "time: missing unit in duration \"5\""),
-            (r#"{"reconnect_timeout":"1d","tombstone_timeout":"z"}"#,
-             "time: unknown unit \"d\" in duration \"1d\""),
-            (r#"{"mdns":5}"#, "1 error(s) decoding:\n\n* 'mdns' expected a map, got 'float64'"),
-            (r#"{"mdns":{"x":5}}"#, "1 error(s) decoding:\n\n* 'mdns' has invalid keys: x"),
-            (r#"{"mdns.interface":"x"}"#, "1 error(s) decoding:\n\n* '' has invalid keys: mdns.interface"),
-            (r#"{"leave_on_interrupt":true}"#,
-             "1 error(s) decoding:\n\n* '' has invalid keys: leave_on_interrupt"),
-            (r#"{"nodename":"x"}"#, "1 error(s) decoding:\n\n* '' has invalid keys: nodename"),
-            (r#"{"encrypt_key":["c2VjcmV0"]}"#,
-             "1 error(s) decoding:\n\n* 'encrypt_key' expected type 'string', got unconvertible type \
-              '[]interface {}', value: '***'"),
-        ];
-
-        for (text, expected) in table {
-            assert_eq!(decode(text).unwrap_err(), expected, "{text}");
-        }
-    }
-
-    #[test]
-    fn error_advice_names_the_file_line_key_and_a_valid_value() {
+    fn each_error_names_its_line_its_key_and_a_valid_value() {
         #[rustfmt::skip]
         let table: &[(&str, &[&str])] = &[
             ("{\n\"retry_interval\": \"15\"}",
-             &["line 2: retry_interval is \"15\", but takes a unit: \"15s\""]),
-            (r#"{"reconnect_timeout": "2d"}"#,
-             &["line 1: reconnect_timeout is \"2d\", but takes hours: \"48h\""]),
-            (r#"{"retry_interval": "soon"}"#,
-             &["line 1: retry_interval is \"soon\", but takes a duration such as \"500ms\", \"30s\" or \
-                \"1h30m\""]),
+             &["line 2: time: missing unit in duration \"15\"; retry_interval takes a unit: \"15s\""]),
+            (r#"{"reconnect_timeout": "2d", "retry_interval": "soon", "mdns": 5}"#, &[
+                "line 1: mdns takes an object, such as {\"interface\": \"eth0\"}",
+                "line 1: time: invalid duration \"soon\"; retry_interval takes a duration such as \"500ms\", \
+                 \"30s\" or \"1h30m\"",
+                "line 1: time: unknown unit \"d\" in duration \"2d\"; reconnect_timeout takes hours: \"48h\""]),
+            (r#"{"encrypt_key": ["c2VjcmV0"]}"#, &["line 1: encrypt_key takes a quoted string"]),
+            (r#"{"event_handlers": [1]}"#, &["line 1: event_handlers[0] takes a quoted string: \"1\""]),
             (r#"{"retry_interval": 15}"#, &["line 1: retry_interval takes a unit: \"15s\""]),
             (r#"{"protocol": "5"}"#, &["line 1: protocol takes a number without quotes: 5"]),
             (r#"{"enable_syslog": "yes"}"#, &["line 1: enable_syslog takes true or false, without quotes"]),
@@ -417,22 +294,22 @@ mod tests {
                 isolation-over and *"]),
             ("{\"start_join\": \"a\",\n\"tags\": {\"x\": \"\",\n\"a\": 1}}", &[
                 "line 1: start_join takes a list, such as [\"a\", \"b\"]",
-                "line 3: tags[a] takes a quoted string: \"1\""]),
+                "line 3: tag \"a\" takes a quoted string: \"1\""]),
             ("{\"bnid\": 1,\n\"colour\": 1,\n\"mdns\": {\"interfase\": 1}, \"nodename\": \"x\"}", &[
-                "line 3: unknown key 'interfase'; did you mean 'interface'?",
                 "line 1: unknown key 'bnid'; did you mean 'bind'?",
                 "line 2: unknown key 'colour'; see docs/configuration.md for the valid keys",
+                "line 3: unknown key 'interfase'; did you mean 'interface'?",
                 "line 3: unknown key 'nodename'; did you mean 'node_name'?"]),
             ("{“bind”: \"a\"}", &["line 1: “ is a curly quote; type \" instead"]),
         ];
 
         for (text, expected) in table {
-            let error = decode_source(JsonSource { path: "c.json", text }).unwrap_err();
-            let expected: Vec<String> = expected
-                .iter()
-                .map(|cause| format!("'c.json', {cause}"))
-                .collect();
-            assert_eq!(error.causes(), expected, "{text}");
+            let error = decode(text).unwrap_err();
+            let mut lines: Vec<&str> = error.split("\n* ").collect();
+            if expected.len() > 1 {
+                assert_eq!(lines.remove(0), format!("{} errors:", expected.len()));
+            }
+            assert_eq!(lines, *expected, "{text}");
         }
     }
 
@@ -457,24 +334,19 @@ mod tests {
             .filter(|entry| matches!(entry.kind, OptionKind::Definitions(_)))
         {
             let wrong = format!(r#"{{"{}": {{}}}}"#, entry.key);
-            let error = decode_source(JsonSource {
-                path: "",
-                text: &wrong,
-            })
-            .unwrap_err();
-            let (_, example) = error.causes()[0].split_once("takes a list, such as ").unwrap();
+            let error = decode(&wrong).unwrap_err();
+            let (_, example) = error.split_once("takes a list, such as ").unwrap();
             let right = format!(r#"{{"{}": {example}}}"#, entry.key);
             assert!(decode(&right).is_ok(), "{right}");
         }
     }
 
-    /// Keys are case-insensitive, null counts as missing, fractions are truncated, and trailing text is
-    /// ignored.
+    /// Keys are case-insensitive, null counts as missing, and fractions are truncated.
     #[test]
     fn config_decoding_is_as_lenient_as_in_serf() {
         let options = decode(
             r#"{"NODE_NAME":"a","Protocol":4.5,"tags":{"x":null},"bind":null,"validate_node_names":true,
-                "MsgpackUseNewTimeFormat":1,"mdns":{"INTERFACE":"eth0"},"retry_interval":""} trailing"#,
+                "MsgpackUseNewTimeFormat":1,"mdns":{"INTERFACE":"eth0"},"retry_interval":""}"#,
         )
         .unwrap();
         let expected = Options {

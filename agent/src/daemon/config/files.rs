@@ -5,17 +5,14 @@ use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-use fyrd_keys::replace::retry_while_held;
 use fyrd_keys::text::Text;
 use fyrd_runtime::problem::Problem;
-use serde_json::Value;
-use zeroize::Zeroizing;
 
-use crate::daemon::config::error::JsonSource;
-use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, EmbeddedSetting, Options};
+use crate::daemon::config::decode::{Decoded, decode_text};
+use crate::daemon::config::options::{EmbeddedSetting, Options};
 use crate::daemon::config::secret_files::warn_if_exposed;
 use crate::daemon::config::variables::{IgnoredKeyVariable, env_var};
-use crate::daemon::config::{decode, paths, seeds};
+use crate::daemon::config::{paths, seeds};
 use crate::events::directory::is_hidden_or_backup;
 use crate::go;
 use crate::unreadable;
@@ -34,19 +31,15 @@ pub struct ConfigSources {
     key_setting_files: [Option<String>; 2],
     /// The configuration files that contain secrets.
     pub files_with_secrets: Vec<String>,
-    /// The empty files that were skipped in configuration directories.
-    empty_files: Vec<String>,
     /// A notice for each hidden file that was read. Errors include these notices, because the user may be
     /// unaware of the files.
     pub hidden_file_notices: Vec<String>,
-    /// The configuration directories, each with whether it contains a configuration file that is not empty.
+    /// The configuration directories, each with whether it contains a configuration file.
     directories: BTreeMap<String, bool>,
     /// True if an environment variable sets an option.
     has_env_options: bool,
     /// A message for each encryption key setting that is empty or misnamed. Empty if the agent has a key.
     pub ineffective_key_settings: Vec<String>,
-    /// The tags files, which are not configuration even if they are in one of the directories.
-    tags_files: Vec<PathBuf>,
 }
 
 impl ConfigSources {
@@ -64,16 +57,9 @@ impl ConfigSources {
         )
     }
 
-    /// Fails if a reload would lose options because a file or directory has become empty since `before`. That
-    /// is usually an accident, caused by an editor, a full disk or an unfinished copy.
+    /// Fails if a reload would lose options because a directory has become empty since `before`. That is usually an
+    /// accident, caused by an unfinished copy.
     pub(crate) fn check_not_emptied_since(&self, before: &ConfigSources) -> Result<(), Problem> {
-        if let Some(path) = self.empty_files.iter().find(|path| before.files.contains(*path)) {
-            return Err(format!(
-                "Error decoding '{path}': the file is now empty; delete it if you want to drop its settings"
-            )
-            .into());
-        }
-
         let was_filled = |path: &str| before.directories.get(path) == Some(&true);
         match self
             .directories
@@ -89,63 +75,35 @@ impl ConfigSources {
         }
     }
 
-    /// Reads a configuration file or a directory. On failure, the result has an error for each faulty file.
-    fn read(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
-        let unread = |e: io::Error| vec![read_error(path, &e)];
-        if fs::metadata(path).map_err(unread)?.is_dir() {
-            self.read_directory(path)
-        } else {
-            read_config_file(path)
-                .and_then(|content| self.decode(path, &content))
-                .map_err(|error| vec![error])
+    /// Reads a configuration file, or the files of a directory.
+    fn read<'a>(&mut self, path: &'a str) -> Vec<ConfigFile<'a>> {
+        if !Path::new(path).is_dir() {
+            return vec![ConfigFile::read(path.to_owned(), None)];
         }
-    }
-
-    fn read_directory(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
-        let mut options = Options::default();
-        let mut errors = Vec::new();
-        let listed = list_config_dir(path).map_err(|e| vec![read_error(path, &e)])?;
+        let listed = match list_config_dir(path) {
+            Ok(listed) => listed,
+            Err(error) => {
+                return vec![ConfigFile {
+                    path: path.to_owned(),
+                    directory: None,
+                    content: Err(read_error(path, &error)),
+                }];
+            }
+        };
         if !listed.iter().any(|file| matches!(file, ConfigDirEntry::File(_))) {
             let line = format!("No .json files found in '{path}'");
             self.notices.push(line);
         }
 
-        let mut filled = false;
-        for file in listed {
-            match file {
+        self.directories.insert(path.to_owned(), false);
+        let mut files = Vec::new();
+        for entry in listed {
+            match entry {
                 ConfigDirEntry::Skipped(file, why) => self.notices.push(format!("Skipping '{file}': {why}")),
-                ConfigDirEntry::File(file)
-                    if fs::canonicalize(&file).is_ok_and(|file| self.tags_files.contains(&file)) => {}
-                ConfigDirEntry::File(file) => {
-                    let content = match read_config_file(&file) {
-                        Ok(content) => content,
-                        Err(error) => {
-                            errors.push(error);
-                            continue;
-                        }
-                    };
-                    if content.as_str().trim().is_empty() {
-                        self.notices.push(format!("Skipping '{file}': it is empty"));
-                        self.empty_files.push(file);
-                        continue;
-                    }
-                    filled = true;
-                    match self.decode(&file, &content) {
-                        Ok(source_options) => {
-                            options.merge(source_options);
-                            self.note_if_hidden(&file);
-                        }
-                        Err(error) => errors.push(error),
-                    }
-                }
+                ConfigDirEntry::File(file) => files.push(ConfigFile::read(file, Some(path))),
             }
         }
-
-        if !errors.is_empty() {
-            return Err(errors);
-        }
-        self.directories.insert(path.to_owned(), filled);
-        Ok(options)
+        files
     }
 
     fn note_if_hidden(&mut self, path: &str) {
@@ -157,13 +115,17 @@ impl ConfigSources {
         }
     }
 
-    fn decode(&mut self, path: &str, content: &Text) -> Result<Options, Problem> {
-        let source = JsonSource {
-            path,
-            text: content.as_str(),
-        };
-        let decoded = decode::decode_source(source);
-        let mut options = decoded.map_err(|problem| problem.about(format!("Error decoding '{path}'")))?;
+    /// Records what a file contributes, and returns its options.
+    fn accept(&mut self, file: ConfigFile<'_>) -> Result<Options, Problem> {
+        let path = file.path.as_str();
+        let Decoded {
+            mut options,
+            key_options,
+        } = file.content?;
+        if let Some(directory) = file.directory {
+            self.directories.insert(directory.to_owned(), true);
+            self.note_if_hidden(path);
+        }
 
         // A misplaced brace turns options into tags. Like all keys of a file, they may have capitals.
         let file = format!("'{path}'");
@@ -175,24 +137,11 @@ impl ConfigSources {
             warn_if_exposed(path);
             self.files_with_secrets.push(path.to_owned());
         }
-        if !options.has_key()
-            && let Ok(Value::Object(object)) = go::parse_first(source.text.as_bytes())
-        {
-            let empty = object
-                .keys()
-                .filter(|key| ENCRYPTION_KEY_OPTIONS.contains(&&*key.to_lowercase()));
-            self.ineffective_key_settings
-                .extend(empty.map(|key| format!("{key} in '{path}' is empty")));
-        }
-
-        let unread = source.trailing_text_warning();
-        self.notices.extend(unread.map(|line| format!("Warning: {line}")));
-        if let Some(damage) = content.damage() {
-            self.notices.push(format!("Warning: '{path}': {damage}"));
-        }
-        for key in go::repeated_keys(source.text) {
-            let line = format!("Warning: {key} appears more than once in '{path}'; the last value is used");
-            self.notices.push(line);
+        if !options.has_key() {
+            let empty = key_options
+                .iter()
+                .map(|key| format!("{key} in '{path}' is empty"));
+            self.ineffective_key_settings.extend(empty);
         }
 
         for (file, is_set) in self.key_setting_files.iter_mut().zip(key_settings(&options)) {
@@ -249,17 +198,14 @@ pub(crate) fn read_collecting_errors(
     let mut errors = Vec::new();
 
     let environment = Options::from_environment(variable);
-    let others = environment.iter().chain([flags]);
-    let named = others.filter_map(|source_options| fs::canonicalize(&source_options.tags_file).ok());
-    sources.tags_files = named
-        .chain(paths.iter().flat_map(|path| tags_files_named_in(path)))
-        .collect();
+    let mut files: Vec<ConfigFile<'_>> = paths.iter().flat_map(|path| sources.read(path)).collect();
+    remove_tags_files(&mut files, environment.iter().chain([flags]));
 
-    let defaults = Options::defaults().map_err(|error| vec![error]);
-    for read in std::iter::once(defaults).chain(paths.iter().map(|path| sources.read(path))) {
+    let of_files = files.into_iter().map(|file| sources.accept(file));
+    for read in std::iter::once(Options::defaults()).chain(of_files) {
         match read {
             Ok(source_options) => options.merge(source_options),
-            Err(more) => errors.extend(more),
+            Err(error) => errors.push(error),
         }
     }
 
@@ -291,7 +237,7 @@ pub(crate) fn read_collecting_errors(
         sources.ineffective_key_settings.push(variable.describe());
         if variable.is_meant_as_key {
             let refusal = format!("The agent would run without encryption: {}", variable.describe());
-            options.ignored_key_flag.get_or_insert(refusal);
+            options.ignored_key_variable.get_or_insert(refusal);
         }
     }
     if options.has_key() {
@@ -300,21 +246,40 @@ pub(crate) fn read_collecting_errors(
     (options, sources, errors)
 }
 
-/// The existing files that `tags_file` refers to in a configuration file or directory. A file that refers to
-/// itself is left out, so that it is still read as configuration.
-fn tags_files_named_in(path: &str) -> impl Iterator<Item = PathBuf> {
-    let listed = list_config_dir(path).unwrap_or_else(|_| vec![ConfigDirEntry::File(path.to_owned())]);
-    listed.into_iter().filter_map(|listed| {
-        let ConfigDirEntry::File(path) = listed else {
-            return None;
-        };
-        // A pipe cannot be read twice.
-        let file = fs::canonicalize(&path).ok().filter(|file| file.is_file())?;
-        let source_options = decode::decode(read_config_file(&path).ok()?.as_str().as_bytes()).ok()?;
-        fs::canonicalize(source_options.tags_file)
-            .ok()
-            .filter(|tags| *tags != file)
-    })
+/// A configuration file that has been read.
+struct ConfigFile<'a> {
+    path: String,
+    /// The configuration directory in which it was found.
+    directory: Option<&'a str>,
+    content: Result<Decoded, Problem>,
+}
+
+impl ConfigFile<'_> {
+    fn read(path: String, directory: Option<&str>) -> ConfigFile<'_> {
+        let text = Text::read(&path).map_err(|error| read_error(&path, &error));
+        let about = |problem: Problem| problem.about(format!("Error decoding '{path}'"));
+        let content = text.and_then(|text| decode_text(text.as_str()).map_err(about));
+        ConfigFile {
+            path,
+            directory,
+            content,
+        }
+    }
+}
+
+/// Removes the files of configuration directories that one of them, or one of the `others`, names as `tags_file`. A
+/// file that names itself stays.
+fn remove_tags_files<'a>(files: &mut Vec<ConfigFile<'_>>, others: impl Iterator<Item = &'a Options>) {
+    let real = |path: &str| fs::canonicalize(path).ok();
+    let in_files = files.iter().filter_map(|file| {
+        let tags_file = real(&file.content.as_ref().ok()?.options.tags_file)?;
+        (Some(&tags_file) != real(&file.path).as_ref()).then_some(tags_file)
+    });
+    let in_others = others.filter_map(|options| real(&options.tags_file));
+    let tags_files: Vec<PathBuf> = in_files.chain(in_others).collect();
+    files.retain(|file| {
+        file.directory.is_none() || real(&file.path).is_none_or(|path| !tags_files.contains(&path))
+    });
 }
 
 /// An entry of a configuration directory.
@@ -371,14 +336,6 @@ fn list_config_dir(path: &str) -> io::Result<Vec<ConfigDirEntry>> {
     Ok(listed.collect())
 }
 
-/// Reads a configuration file. The text is erased from memory on drop, because it may contain the encryption key.
-fn read_config_file(path: &str) -> Result<Text, Problem> {
-    let content = retry_while_held(|| fs::read(path)).map(Zeroizing::new);
-    content
-        .map(|content| Text::decode(&content))
-        .map_err(|e| read_error(path, &e))
-}
-
 fn read_error(path: &str, error: &io::Error) -> Problem {
     let message = format!("Error reading '{path}': {}", go::open_error(path, error));
     Problem::from(message).with_causes(unreadable::advice(path, error))
@@ -411,7 +368,6 @@ mod tests {
         .unwrap();
         fs::write(sub.join(".#20.json"), "an editor's lock").unwrap();
         fs::write(sub.join("._20.json"), "a Mac's attributes").unwrap();
-        fs::write(sub.join("30.json"), " \n").unwrap();
         fs::write(sub.join("x.json.bak"), "not read").unwrap();
         let last = path_of(&directory, "last");
         fs::write(&last, r#"{"start_join":["c"],"node_name":"last"}"#).unwrap();
@@ -434,7 +390,6 @@ mod tests {
             "Skipping 'conf/.#20.json': it is an editor lock file or macOS metadata",
             "Skipping 'conf/._20.json': it is an editor lock file or macOS metadata",
             "Reading hidden file 'conf/.hidden.json'",
-            "Skipping 'conf/30.json': it is empty",
         ];
         assert_eq!(
             remarks.collect::<Vec<_>>(),
@@ -479,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_refuses_files_that_have_become_empty() {
+    fn a_reload_refuses_a_directory_that_has_become_empty() {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "conf");
         let file = path_of(&directory, "conf/a.json");
@@ -491,23 +446,14 @@ mod tests {
         };
 
         let bare = read();
-        fs::write(&file, "").unwrap();
-        let empty = read();
         fs::write(&file, "{}").unwrap();
         let full = read();
 
-        for (before, now) in [
-            (&bare, &full),
-            (&bare, &empty),
-            (&empty, &bare),
-            (&full, &full),
-            (&bare, &bare),
-        ] {
+        for (before, now) in [(&bare, &full), (&full, &full), (&bare, &bare)] {
             assert_eq!(now.check_not_emptied_since(before), Ok(()));
         }
 
         let refused = |now: &ConfigSources| now.check_not_emptied_since(&full).unwrap_err().to_string();
-        assert!(refused(&empty).contains("a.json': the file is now empty"));
         assert!(refused(&bare).contains("conf': the directory no longer contains any configuration"));
     }
 
@@ -528,9 +474,7 @@ mod tests {
             read_options(&[path_of(&directory, "./")], &Options::default())
                 .unwrap_err()
                 .to_string(),
-            format!(
-                "Error decoding '{broken}': unexpected EOF: EOF while parsing an object at line 1 column 1"
-            )
+            format!("Error decoding '{broken}': line 1: invalid JSON: EOF while parsing an object")
         );
     }
 }

@@ -26,6 +26,7 @@ use crate::secret::Secret;
 use fyrd_core::node::limits;
 use fyrd_core::serf::Tags;
 
+pub(crate) use embedded::may_provide_key;
 pub use embedded::{EmbeddedSetting, PLAINTEXT_ADVICE};
 use entry::DefaultValue::{ByteCount, Literal, Profile};
 use entry::ENTRY_DEFAULTS;
@@ -60,9 +61,8 @@ macro_rules! options {
             /// Set if both an encryption key and a keyring file are configured: advice that names their
             /// sources and the fix.
             pub key_conflict: Option<String>,
-            /// Set if a key flag on the command line was ignored: the error to report if the agent has no
-            /// other key.
-            pub ignored_key_flag: Option<String>,
+            /// Set if a misnamed variable holds a key: the error to report if the agent has no other key.
+            pub ignored_key_variable: Option<String>,
             /// The settings that could provide a key, but stand inside the value of another option.
             pub embedded_settings: BTreeSet<EmbeddedSetting>,
             /// The keys of the options that some source sets to empty or false, among those for which that differs from
@@ -91,7 +91,7 @@ options! {
         interface must have that address."
         { flag: "iface", value_placeholder: "<interface>" }
     Text advertise: "Address that other members use to reach this node, if it differs from -bind. The port
-        defaults to 7946."
+        defaults to that of -bind if the agent listens at this address, and otherwise to 7946."
         { flag: "advertise", value_placeholder: "<address>" }
     Text advertise_site: "Private address that other hosts in the same site use to reach this node. It
         appears in their DNS answers, templates and Prometheus targets. Gossip falls back to it if the

@@ -1,13 +1,11 @@
 //! Reads a timing profile: a built-in one, or a TOML file.
 
-use std::path::Path;
-
 use fyrd_core::swim::profile::Profile;
-use fyrd_keys::text;
+use fyrd_keys::text::Text;
 use fyrd_runtime::problem::Problem;
 
-use crate::daemon::config::error::describe_look_alike;
 use crate::go;
+use crate::look_alike;
 use crate::suggest::suggest;
 use crate::unreadable;
 
@@ -24,14 +22,14 @@ pub fn read_profile(name: &str) -> Result<Profile, Problem> {
         );
     }
 
-    let text = text::read(Path::new(name)).map_err(|e| {
+    let text = Text::read(name).map_err(|e| {
         let message = format!("profile '{name}' could not be read: {}", go::os_error(&e));
         Problem::from(message).with_causes(unreadable::advice(name, &e))
     })?;
-    let (profile, missing) = Profile::parse_with_missing(name, &text).map_err(|error| {
+    let (profile, missing) = Profile::parse_with_missing(name, text.as_str()).map_err(|error| {
         match (
             error.unknown_key().and_then(profile_key_hint),
-            describe_look_alike(&text),
+            describe_look_alike(text.as_str()),
         ) {
             (Some(hint), _) => format!("{error}; {hint}"),
             (None, Some(cause)) => format!("{error} ({cause})"),
@@ -60,6 +58,16 @@ fn profile_key_hint(key: &str) -> Option<String> {
         return Some("it is a top-level key: move it above the [serf] line".to_owned());
     }
     suggest(key, Profile::keys()).map(|meant| format!("did you mean {meant}?"))
+}
+
+/// Describes the first Unicode look-alike of a quote or a space in a TOML timing profile, with its line
+/// number. Valid profiles have none.
+fn describe_look_alike(toml: &str) -> Option<String> {
+    toml.lines().zip(1..).find_map(|(line, number)| {
+        let code = line.split('#').next()?;
+        let letter = code.chars().find(|letter| look_alike::is_look_alike(*letter))?;
+        Some(format!("line {number}: {}", look_alike::describe(letter)))
+    })
 }
 
 #[cfg(test)]
@@ -112,5 +120,20 @@ mod tests {
             read_profile(&missing).unwrap_err().to_string(),
             format!("profile '{missing}' could not be read: no such file or directory")
         );
+    }
+
+    #[test]
+    fn curly_quotes_and_invisible_characters_in_a_profile_are_reported() {
+        let found = describe_look_alike("# “a”\nbase = \"lan\" # ’\nprobe_interval = “1s”");
+        assert_eq!(
+            found.as_deref(),
+            Some("line 3: “ is a curly quote; type \" instead")
+        );
+        let found = describe_look_alike("gossip_nodes =\u{a0}5").unwrap_or_default();
+        assert!(
+            found.starts_with("line 1: there is an invisible character (U+00A0)"),
+            "{found}"
+        );
+        assert_eq!(describe_look_alike("base = 'lan'"), None);
     }
 }

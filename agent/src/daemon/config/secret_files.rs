@@ -6,7 +6,6 @@ use std::io;
 use std::path::Path;
 
 use fyrd_keys::Key;
-use fyrd_keys::replace::retry_while_held;
 use fyrd_keys::text::Text;
 use fyrd_runtime::problem::Problem;
 use zeroize::Zeroizing;
@@ -68,21 +67,16 @@ pub(crate) fn read_token(path: &str) -> Result<Zeroizing<String>, Problem> {
 /// Reads a file that contains only a secret. For errors, `what` names the secret and `expected` describes
 /// valid content.
 fn read_secret_file(path: &str, what: &str, expected: &str) -> Result<Text, Problem> {
-    let content = retry_while_held(|| fs::read(path))
-        .map(Zeroizing::new)
-        .map_err(|e| {
-            let message = format!("Error reading {what} file '{path}': {}", go::open_error(path, &e));
-            Problem::from(message).with_causes(unreadable::advice(path, &e))
-        })?;
-    let text = Text::decode(&content);
     let start = what[..1].to_uppercase() + &what[1..];
-    if text.damage().is_some() {
-        let size = content.len();
-        return Err(format!(
-            "{start} file '{path}' is not a text file ({size} bytes); it must contain {expected}"
-        )
-        .into());
-    }
+    let text = Text::read(path).map_err(|e| {
+        let message = match e.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::FileTooLarge => {
+                format!("{start} file '{path}' must contain {expected}, but {e}")
+            }
+            _ => format!("Error reading {what} file '{path}': {}", go::open_error(path, &e)),
+        };
+        Problem::from(message).with_causes(unreadable::advice(path, &e))
+    })?;
     if text.as_str().trim().is_empty() {
         return Err(format!("{start} file '{path}' is empty; it must contain {expected}").into());
     }

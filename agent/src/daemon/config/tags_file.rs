@@ -1,104 +1,48 @@
 //! Reads and writes the tags file, a JSON object in Serf's format that keeps tags across restarts.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
 use fyrd_core::serf::Tags;
-use fyrd_keys::replace::{Access, replace_bytes, retry_while_held};
+use fyrd_keys::replace::{Access, replace_bytes};
 use fyrd_keys::text::Text;
 use fyrd_runtime::problem::Problem;
-use serde_json::Value;
 
-use crate::daemon::config::error::JsonSource;
-use crate::definition::quoted;
+use super::json::{self, Errors, Object};
 use crate::go;
 use crate::unreadable;
 
 /// Reads a tags file. `None` if the file does not exist.
 pub(crate) fn read_tags(path: &str) -> Result<Option<Tags>, Problem> {
-    let Some(content) = read_tags_text(path)? else {
-        return Ok(None);
-    };
-    if let Some(warning) = tags_encoding_warning(path) {
-        tracing::warn!(target: "agent", "{warning}");
-    }
-    decode_tags(&content).map(Some)
-}
-
-/// Explains how to fix an invalid tags file. Serf's error names neither the file nor the tag.
-pub(crate) fn tags_file_advice(path: &str) -> Option<String> {
-    let text = read_tags_text(path).ok()??;
-    let source = JsonSource {
-        path,
-        text: text.as_str(),
-    };
-    if source.text.trim().is_empty() {
-        return Some(format!(
-            "'{path}' is empty; write {{}} to it for no tags, or delete it"
-        ));
-    }
-
-    match serde_json::from_str(source.text) {
-        Err(_) => source.explain_syntax_error(),
-        Ok(Value::Null) => None,
-        Ok(Value::Object(tags)) => {
-            let (name, value) = tags
-                .iter()
-                .find(|(_, value)| !value.is_string() && !value.is_null())?;
-            let about = format!("tag {} takes {}", go::quote(name), quoted(value));
-            Some(source.message_at_key(&[name], &about))
-        }
-        Ok(_) => Some(format!(
-            "'{path}' must contain a JSON object, such as {{\"role\": \"web\"}}"
-        )),
-    }
-}
-
-/// A warning if a tags file has a legacy character encoding.
-pub(crate) fn tags_encoding_warning(path: &str) -> Option<String> {
-    let damage = read_tags_text(path).ok()??.damage()?;
-    Some(format!(
-        "Tags file {path}: {damage}; until then, the file is not updated"
-    ))
-}
-
-fn read_tags_text(path: &str) -> Result<Option<Text>, Problem> {
-    match retry_while_held(|| fs::read(path)) {
-        Ok(content) => Ok(Some(Text::decode(&content))),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+    let text = match Text::read(path) {
+        Ok(text) => text,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => {
             let message = format!("Failed to read tags file: {}", go::open_error(path, &e));
-            Err(Problem::from(message).with_causes(unreadable::advice(path, &e)))
+            return Err(Problem::from(message).with_causes(unreadable::advice(path, &e)));
         }
-    }
-}
-
-fn decode_tags(text: &Text) -> Result<Tags, Problem> {
-    let decoding = |problem: Problem| problem.about("Failed to decode tags file");
-    let object = match go::parse_whole(text.as_str().as_bytes()).map_err(decoding)? {
-        Value::Null => return Ok(Tags::new()),
-        Value::Object(object) => object,
-        other => return Err(decoding(unmarshal_error(&other, "map[string]string"))),
     };
 
-    let mut tags = Tags::new();
-    for (name, value) in object {
-        match value {
-            Value::String(text) => {
-                tags.insert(name, text);
-            }
-            Value::Null => {
-                tags.insert(name, String::new());
-            }
-            other => return Err(decoding(unmarshal_error(&other, "string"))),
-        }
-    }
-    Ok(tags)
+    let mut errors = Errors::default();
+    let object = json::parse_object(text.as_str(), &mut errors);
+    let tags = decode_tags(object, &mut errors);
+    let about = |problem: Problem| problem.about(format!("Failed to decode tags file: '{path}'"));
+    errors.into_result().map_err(about)?;
+    Ok(Some(tags))
 }
 
-/// Replaces the tags file atomically. Fails if the new tags contain characters that could not be decoded
-/// from the old file, because that file has the only intact copy.
+/// The tags of a JSON object, here or in a configuration file.
+pub(super) fn decode_tags(object: Object, errors: &mut Errors) -> Tags {
+    let mut tags = Tags::new();
+    for (name, json) in object {
+        if let Some(value) = json.into_string(format_args!("tag {}", go::quote(&name)), errors) {
+            tags.insert(name, value);
+        }
+    }
+    tags
+}
+
+/// Replaces the tags file atomically.
 pub(crate) fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
     let failed = |error: &io::Error| {
         let reason = go::open_error(path, error);
@@ -107,28 +51,14 @@ pub(crate) fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
             crate::sandbox::hint(&reason)
         ))
     };
-
-    let is_damaged = |text: &str| text.contains(char::REPLACEMENT_CHARACTER);
-    if tags
-        .iter()
-        .any(|(name, value)| is_damaged(name) || is_damaged(value))
-        && let Ok(Some(old)) = read_tags_text(path)
-        && let Some(damage) = old.damage()
-    {
-        return Err(format!("Failed to write tags file: {path}: {damage}").into());
-    }
-
     let text = go::json(tags).map_err(|error| failed(&error.into()))?;
     replace_bytes(Path::new(path), Access::Kept, text.as_bytes()).map_err(|error| failed(&error.source))
 }
 
-fn unmarshal_error(value: &Value, wanted: &str) -> Problem {
-    let kind = go::json_kind(value);
-    format!("json: cannot unmarshal {kind} into Go value of type {wanted}").into()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::daemon::config::testing::path_of;
 
@@ -175,49 +105,24 @@ mod tests {
     }
 
     #[test]
-    fn only_an_invalid_tags_file_gets_repair_advice() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = path_of(&directory, "tags.json");
-        assert_eq!(tags_file_advice(&path), None);
-
-        for (content, expected) in [
-            ("\n", Some("' is empty; write {} to it")),
-            (
-                "{\"a\": \"b\",\n\"port\": 8080}",
-                Some("', line 2: tag \"port\" takes a quoted string: \"8080\""),
-            ),
-            ("8080", Some("' must contain a JSON object")),
-            ("null", None),
-            ("{\"a\": \"b\", \"c\": null}", None),
-        ] {
-            fs::write(&path, content).unwrap();
-            let cause = tags_file_advice(&path);
-            assert_eq!(cause.is_some(), read_tags(&path).is_err(), "{content}");
-            assert_eq!(cause.is_some(), expected.is_some(), "{content}");
-            let cause = cause.unwrap_or_default();
-            assert!(cause.contains(expected.unwrap_or_default()), "{cause}");
-        }
-    }
-
-    #[test]
-    fn invalid_tags_files_get_the_same_error_messages_as_in_serf() {
+    fn the_error_of_an_invalid_tags_file_names_its_path_and_line() {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "tags.json");
         #[rustfmt::skip]
         let table = [
-            ("[]", "json: cannot unmarshal array into Go value of type map[string]string"),
-            ("{\"a\":1}", "json: cannot unmarshal number into Go value of type string"),
-            ("x", "invalid character 'x' looking for beginning of value: expected value at line 1 column 1"),
-            ("", "unexpected end of JSON input"),
-            ("{\"a\":\"b\"}x",
-             "invalid character 'x' after top-level value: trailing characters at line 1 column 10"),
+            ("\n", "line 1: the file is empty"),
+            ("8080", "line 1: the file must contain a JSON object"),
+            ("{\"a\": null,\n\"port\": 8080}", "line 2: tag \"port\" takes a quoted string: \"8080\""),
+            ("{\"a\": \"b\"}\nx", "line 2: there is text after the end of the JSON object"),
+            ("{\"a\": \"b\", \"A\": \"c\",\n\"a\": \"\"}", "line 2: 'a' has a different value on line 1"),
         ];
 
         for (content, expected) in table {
             fs::write(&path, content).unwrap();
-            assert_eq!(
-                read_tags(&path).unwrap_err().to_string(),
-                format!("Failed to decode tags file: {expected}")
+            let error = read_tags(&path).unwrap_err().to_string();
+            assert!(
+                error.starts_with(&format!("Failed to decode tags file: '{path}': {expected}")),
+                "{error}"
             );
         }
 

@@ -11,10 +11,10 @@ use tracing::warn;
 use super::boot;
 use super::signals::Signals;
 use crate::checks::Checks;
+use crate::daemon::servers::admin_socket;
 use crate::daemon::setup::Setup;
 use crate::daemon::tags::readiness::{add_drain, check_room_for_unready, with_failing_checks};
 use crate::go;
-use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_core::node::NodeConfig;
 use fyrd_keys::replace::is_sharing_violation;
 use fyrd_runtime::problem::Problem;
@@ -38,8 +38,8 @@ pub(super) async fn start(
         add_drain(tags, reason, !setup.reloadable.checks.is_empty());
     }
 
-    let socket = Some(&setup.options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
-    let checks = Checks::new(name.clone(), socket.cloned(), tags.clone());
+    let rpc_address = admin_socket::address_for_scripts(&setup.options);
+    let checks = Checks::new(name.clone(), rpc_address, tags.clone());
     let specs = std::mem::take(&mut setup.reloadable.checks);
     boot::wait_for_web_servers(&checks, check_room_for_unready(tags));
     if specs.is_empty() && !checks.is_booting() {

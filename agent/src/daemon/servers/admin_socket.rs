@@ -4,7 +4,7 @@
 use crate::daemon::config::options::Options;
 use crate::go;
 use crate::listen::HAS_USER_LOOKUP;
-use crate::rpc::dial::{SYSTEM_ADMIN_SOCKET, UNIX_PREFIX};
+use crate::rpc::dial::{ADMIN_SOCKET, DEFAULT_ADDRESS, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX};
 use crate::secret::Secret;
 use fyrd_keys::Key;
 use fyrd_runtime::address;
@@ -16,6 +16,14 @@ pub(crate) fn socket_path(options: &Options) -> Option<String> {
     let path = |text: &str| text.strip_prefix(UNIX_PREFIX).unwrap_or(text).to_owned();
     let socket = path(&options.rpc_socket);
     (!socket.is_empty() && socket != path(&options.rpc_addr)).then_some(socket)
+}
+
+/// The RPC address to pass to scripts. `None` if commands find this agent by themselves: at the system's admin socket,
+/// or at the default address.
+pub(crate) fn address_for_scripts(options: &Options) -> Option<String> {
+    let is_system_socket = |path: String| [ADMIN_SOCKET, SYSTEM_ADMIN_SOCKET].contains(&&*path);
+    let is_found = options.rpc_addr == DEFAULT_ADDRESS || socket_path(options).is_some_and(is_system_socket);
+    (!is_found).then(|| options.rpc_addr.clone())
 }
 
 /// Creates an RPC token for event handlers. They cannot always use the admin socket, because they may run

@@ -165,7 +165,7 @@ impl Setup {
         found: &mut Findings,
     ) -> Option<Setup> {
         let lacks_key = !options.has_key() && !found.has_unreadable_file;
-        if lacks_key && let Some(refusal) = &options.ignored_key_flag {
+        if lacks_key && let Some(refusal) = &options.ignored_key_variable {
             found.add(PreventsStartup, refusal.as_str());
         }
 
@@ -187,7 +187,7 @@ impl Setup {
             PreventsStartup,
             address::parse_bind(&options.bind).map_err(invalid),
         );
-        let advertise = found.ok_or_record(PreventsStartup, advertise_addr(&options));
+        let advertise = found.ok_or_record(PreventsStartup, advertise_addr(&options, bind));
         let key = found.ok_or_record(PreventsStartup, encryption_key(&options));
 
         let scoped = |bind| address::with_scope(bind, &options.interface).map_err(invalid);
@@ -407,13 +407,25 @@ pub(super) fn mdns_settings(options: &Options) -> Option<mdns::Settings> {
     })
 }
 
-fn advertise_addr(options: &Options) -> Result<Option<SocketAddr>, Problem> {
-    if options.advertise.is_empty() {
+/// Parses `advertise`. Its default port is the bound one for an address of this host. Any other address is forwarded,
+/// and keeps Serf's default.
+fn advertise_addr(options: &Options, bind: Option<SocketAddr>) -> Result<Option<SocketAddr>, Problem> {
+    let text = &options.advertise;
+    if text.is_empty() {
         return Ok(None);
     }
-    let addr = address::parse_announced(&options.advertise, DEFAULT_PORT);
     let invalid = |problem: Problem| problem.about("Invalid advertise address");
-    addr.map(Some).map_err(invalid)
+    let mut addr = address::parse_announced(text, DEFAULT_PORT).map_err(invalid)?;
+
+    let has_port = address::split(text, None).is_ok();
+    let ip = addr.ip().to_canonical();
+    if let Some(bind) = bind
+        && !has_port
+        && (ip == bind.ip() || bind.ip().is_unspecified() && address::is_local(ip))
+    {
+        addr.set_port(bind.port());
+    }
+    Ok(Some(addr))
 }
 
 /// Parses `advertise_site`, and returns it with the tag that names the site. `port` is the default port.
@@ -532,8 +544,7 @@ fn starting_tags(options: &Options) -> Result<(Tags, TagLayers), Problem> {
     let mut layers = TagLayers::default();
     let path = &options.tags_file;
     if !path.is_empty()
-        && let Some(file) =
-            tags_file::read_tags(path).map_err(|e| e.with_causes(tags_file::tags_file_advice(path)))?
+        && let Some(file) = tags_file::read_tags(path)?
     {
         layers.apply_file(path, file, &mut tags);
         tracing::info!(target: "agent", "Restored {} tag(s) from {path}", tags.len());

@@ -12,7 +12,7 @@ use super::findings::{CheckMode, Findings};
 use crate::checks;
 use crate::daemon::config::files;
 use crate::daemon::config::options::{Entry, NO_GATEWAY, Options, TABLE};
-use crate::daemon::config::{secret_files, tags_file, variables};
+use crate::daemon::config::{secret_files, variables};
 use crate::daemon::discovery::seeds::{self, resolve_seed};
 use crate::daemon::encryption;
 use crate::daemon::servers::admin_socket;
@@ -137,7 +137,6 @@ impl Findings {
 
     /// Checks that the agent can replace the files with its state.
     fn check_state_files(&mut self, options: &Options) {
-        self.warn(tags_file::tags_encoding_warning(&options.tags_file));
         self.ok_or_record(
             BreaksFeature,
             check_writable("keyring_file", &options.keyring_file),
@@ -232,12 +231,12 @@ impl Findings {
         for spec in templates {
             let source = spec.src.display().to_string();
             let name = spec.name();
-            let text = fyrd_keys::text::read(&spec.src).map_err(|e| {
+            let text = fyrd_keys::text::Text::read(&spec.src).map_err(|e| {
                 let message = format!("template {name}: {}", go::open_error(&source, &e));
                 Problem::from(message).with_causes(unreadable::advice(&spec.src, &e))
             });
             let checked = text.and_then(|text| {
-                templates::check(&source, &text).map_err(|e| format!("template {name}: {e}").into())
+                templates::check(&source, text.as_str()).map_err(|e| format!("template {name}: {e}").into())
             });
             self.ok_or_record(BreaksFeature, checked);
             self.ok_or_record(BreaksFeature, check_writable(&format!("template {name}"), &name));

@@ -139,7 +139,7 @@ impl TagStore {
 
 /// Reads the tags file. `None` if it does not exist.
 pub(super) async fn read_file(path: &str) -> Result<Option<Tags>, Problem> {
-    file_io(path, read_tags_file).await
+    file_io(path, tags_file::read_tags).await
 }
 
 /// Writes `run_time` to the tags file, and on success to `layers` too.
@@ -162,18 +162,11 @@ async fn file_io<T: Send + 'static>(
     done.unwrap_or_else(|error| Err(format!("Failed to access tags file: {error}").into()))
 }
 
-fn read_tags_file(path: &str) -> Result<Option<Tags>, Problem> {
-    tags_file::read_tags(path).map_err(|problem| {
-        let problem = problem.with_causes(tags_file::tags_file_advice(path));
-        problem.about(format!("Fix or delete {path}"))
-    })
-}
-
 /// Writes the tags that differ between `old` and `new` to the tags file, and always the `drain` tag. An
 /// operator's edits of other tags are preserved.
 fn update_file(path: &str, old: Tags, new: &Tags) -> Result<(), Problem> {
     let names = changed_names(&old, new);
-    let mut tags = read_tags_file(path)?.unwrap_or(old);
+    let mut tags = tags_file::read_tags(path)?.unwrap_or(old);
     for name in names.iter().map(String::as_str).chain([DRAIN]) {
         set_or_remove(&mut tags, name, new.get(name));
     }

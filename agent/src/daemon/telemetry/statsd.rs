@@ -15,8 +15,9 @@ use tracing::{info, warn};
 
 use super::MetricKind;
 use crate::go;
+use crate::rpc::dial;
 use fyrd_core::swim::measures::Tally;
-use fyrd_runtime::blocking;
+use fyrd_runtime::address;
 use fyrd_runtime::panics::supervise;
 use fyrd_runtime::queue;
 
@@ -188,12 +189,16 @@ impl Server {
 }
 
 async fn connect(what: &str, addr: &str) -> io::Result<Connection> {
+    if what == "statsite" {
+        let stream = dial::dial_tcp(addr, TIMEOUT).await.map_err(io::Error::other)?;
+        return Ok(Connection::Tcp(stream));
+    }
+
     let connecting = async {
-        let found = blocking::lookup_host(addr.to_owned()).await?.first().copied();
-        let addr = found.ok_or_else(|| io::Error::other("no such host"))?;
-        if what == "statsite" {
-            return Ok(Connection::Tcp(TcpStream::connect(addr).await?));
-        }
+        let (host, port) = address::split(addr, None).map_err(io::Error::other)?;
+        let found = dial::resolve(&host, port).await.unwrap_or_default();
+        let first = found.first().ok_or_else(|| io::Error::other("no such host"))?;
+        let addr = dial::wildcard_to_loopback(*first);
         let any = if addr.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any).await?;
         socket.connect(addr).await?;

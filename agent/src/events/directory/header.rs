@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::sync::LazyLock;
 
-use fyrd_keys::text::Text;
+use encoding_rs::UTF_8;
 use regex::Regex;
 
 use crate::events::lint::PASTED_DASH;
@@ -13,7 +13,7 @@ use crate::pattern::pattern;
 /// Header lines take effect only within this many bytes from the start of a file.
 pub(super) const HEADER_MAX_BYTES: usize = 4096;
 
-/// How many bytes from the start of a file are searched for misplaced header lines, to warn about them.
+/// How many bytes from the start of a file are searched for misplaced header lines, to report them.
 const MISPLACED_HEADER_SEARCH_BYTES: u64 = 64 * 1024;
 
 /// The lines `fyrd-KEY: VALUE` among the comments at the start of a file.
@@ -32,6 +32,8 @@ pub(super) struct Header {
 pub(super) struct MisplacedHeaderLine {
     line: usize,
     pub key: String,
+    /// True if the handler would run on more hosts, or for more members, without this line.
+    pub restricts: bool,
     /// Advice on how to fix the line.
     cure: &'static str,
 }
@@ -39,80 +41,69 @@ pub(super) struct MisplacedHeaderLine {
 pub(super) fn read_header(file: impl Read) -> io::Result<Header> {
     let mut start = Vec::new();
     file.take(MISPLACED_HEADER_SEARCH_BYTES).read_to_end(&mut start)?;
+    // Invalid bytes are replaced, because a handler may be a binary or in a code page.
+    let (text, ..) = UTF_8.decode(&start);
+    let is_binary = text.contains('\0');
+    // If all lines end with CR alone, the system sees a single line.
+    let has_cr_line_endings = text.contains('\r') && !text.contains('\n');
+    let line_end = if has_cr_line_endings { '\r' } else { '\n' };
 
-    let mut definition = RawDefinition::default();
-    let mut result = Ok(());
-    let header = start.get(..HEADER_MAX_BYTES).unwrap_or(&start);
-    for line in String::from_utf8_lossy(header).lines() {
-        let Some(comment) = comment_text(line) else { break };
-        if let Some((key, value)) = key_and_value(comment) {
-            let set = definition.set(key.trim(), value.trim());
-            result = result.and(set);
+    let mut header = Header {
+        definition: RawDefinition::default(),
+        parse_result: Ok(()),
+        misplaced: Vec::new(),
+    };
+    let mut is_code = false;
+    let mut end = 0;
+    for (line, number) in text.split_inclusive(line_end).zip(1..) {
+        let comment = comment_text(line);
+        is_code |= comment.is_none();
+        end += line.len();
+
+        let cure = match comment.and_then(key_and_value) {
+            _ if has_cr_line_endings => {
+                "that line only works with Unix line endings, so save the file with LF"
+            }
+            _ if is_code => "it must be a comment before the first line of code",
+            None => "it must have the form '# fyrd-KEY: VALUE', with an ASCII hyphen",
+            _ if end > HEADER_MAX_BYTES => "it must be within the first 4096 bytes",
+            Some((key, value)) if key != "about" && value.contains(char::REPLACEMENT_CHARACTER) => {
+                "it is not UTF-8, so save the file as UTF-8"
+            }
+            Some((key, value)) => {
+                let set = header.definition.set(key, value);
+                header.parse_result = header.parse_result.and(set);
+                continue;
+            }
+        };
+        if let Some((key, has_value)) = intended_key(line, comment.is_some()) {
+            header.misplaced.push(MisplacedHeaderLine {
+                line: number,
+                restricts: ["at", "of", "once"].contains(&&*key) && has_value && !is_binary,
+                key,
+                cure,
+            });
         }
     }
-
-    Ok(Header {
-        definition,
-        parse_result: result,
-        misplaced: find_misplaced_lines(&start),
-    })
+    Ok(header)
 }
 
 fn key_and_value(comment: &str) -> Option<(&str, &str)> {
-    comment.strip_prefix("fyrd-")?.split_once(':')
+    let (key, value) = comment.strip_prefix("fyrd-")?.split_once(':')?;
+    Some((key.trim(), value.trim()))
 }
 
-/// Finds lines that look like header lines but that [`read_header`] skips.
-fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
+/// The key of a line that looks like a header line, and whether a value follows it rather than a sentence.
+fn intended_key(line: &str, is_comment: bool) -> Option<(String, bool)> {
     static LINE: LazyLock<Regex> = LazyLock::new(|| {
         pattern(&format!(
-            r"(?i)^\W*(?:rem\s+)?fyrd([-_]|{PASTED_DASH})(on|of|at|once|timeout)\s*(?:[:=]|\s\w)"
+            r"(?i)^\W*(?:rem\s+)?fyrd([-_]|{PASTED_DASH})(on|of|at|once|timeout)\s*([:=]|\s\w.*)"
         ))
     });
-    let marks: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
-    let has_bom = marks.iter().any(|mark| content.starts_with(mark));
-    // If all lines end with CR alone, the system sees a single line.
-    let has_cr_line_endings = content.contains(&b'\r') && !content.contains(&b'\n');
-    let text = Text::decode(content);
-
-    let mut is_code = false;
-    let mut end = 0;
-    let mut found = Vec::new();
-    for (line, number) in text.as_str().lines().zip(1..) {
-        let comment = comment_text(line);
-        is_code |= comment.is_none();
-        end += line.len() + 1;
-
-        let Some((_, [mark, key])) = LINE.captures(line).map(|found| found.extract()) else {
-            continue;
-        };
-        // Outside a comment, a name such as `fyrd_on` may be a variable of the script.
-        if mark == "_" && comment.is_none() {
-            continue;
-        }
-
-        let cure = if has_cr_line_endings {
-            "that line only works with Unix line endings, so save the file with LF"
-        } else if has_bom {
-            "that line does not work after a byte-order mark, so save the file as UTF-8 without one"
-        } else if !mark.is_ascii() {
-            "its dash is not an ASCII hyphen, so retype it"
-        } else if is_code {
-            "it must be a comment before the first line of code"
-        } else if comment.and_then(key_and_value).is_none() {
-            "it must have the form '# fyrd-on: EVENT'"
-        } else if end > HEADER_MAX_BYTES {
-            "it must be within the first 4096 bytes"
-        } else {
-            continue;
-        };
-        found.push(MisplacedHeaderLine {
-            line: number,
-            key: key.to_lowercase(),
-            cure,
-        });
-    }
-    found
+    let (_, [mark, key, rest]) = LINE.captures(line)?.extract();
+    // Outside a comment, a name such as `fyrd_on` may be a variable of the script.
+    let is_variable = mark == "_" && !is_comment;
+    (!is_variable).then(|| (key.to_lowercase(), rest.split_whitespace().count() == 1))
 }
 
 /// The text of a comment line in the usual script languages. `None` for a line of code.

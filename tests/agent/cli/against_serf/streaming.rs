@@ -160,10 +160,19 @@ fn monitor_matches_serf() {
 }
 
 impl RunningCommand {
-    /// Waits for the exit. Returns the exit code, the last event, the closing lines and stderr.
+    /// Waits for the exit. Returns the exit code, the event `deploy`, the closing lines and stderr.
     fn finish_with_event(mut self) -> (Option<i32>, Vec<String>, Vec<String>, String) {
         self.seen.extend(self.lines.try_iter());
-        let last = self.seen.iter().rposition(|line| line == "Event Info:").unwrap();
+        // On a busy machine, the agent's own join can come later.
+        let name = self
+            .seen
+            .iter()
+            .position(|line| line == "\tName: \"deploy\"")
+            .unwrap();
+        let last = self.seen[..name]
+            .iter()
+            .rposition(|line| line == "Event Info:")
+            .unwrap();
         self.seen.drain(..last);
         self.wait_for("Payload");
         let event = self.event();

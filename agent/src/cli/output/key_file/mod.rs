@@ -9,13 +9,13 @@ mod unix;
 mod windows;
 
 use std::fs::{self, Metadata};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Write};
 use std::path::{self, Path, PathBuf};
 
 use fyrd_keys::Key;
 use fyrd_keys::file::{self, KeyringFileError, MAX_FILE_LEN};
 use fyrd_keys::replace::{self, Access, ReplaceError, Staged};
-use fyrd_keys::text::Text;
+use fyrd_keys::text::{Text, read_at_most};
 use zeroize::Zeroizing;
 
 use crate::cli::flags::Flags;
@@ -213,11 +213,9 @@ fn inspect(location: &Location) -> Result<Content, KeyFileError> {
         return Err(KeyFileError::OtherContent);
     }
 
-    // A buffer that grows would leave a copy of the keys in memory.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_FILE_LEN as usize));
     let opened = location.open().map_err(KeyFileError::Unreadable)?;
-    opened.take(MAX_FILE_LEN).read_to_end(&mut bytes)?;
-    let text = Text::decode(&bytes);
+    let bytes = read_at_most(opened, MAX_FILE_LEN as usize)?;
+    let text = Text::decode(&bytes).map_err(|_| KeyFileError::OtherContent)?;
     if text.as_str().trim().is_empty() {
         return Ok(Content::Empty);
     }

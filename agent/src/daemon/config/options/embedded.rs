@@ -12,9 +12,9 @@ use crate::hidden_keys::starts_with_key;
 use crate::look_alike::{is_look_alike, strip_dashes};
 use crate::templates;
 
-/// Appended to each error about a key flag, because the other hosts may have been started with the same typo.
+/// Appended to each error whose correction can turn encryption on, because the other hosts may have the same error.
 pub const PLAINTEXT_ADVICE: &str =
-    "If the cluster runs in plaintext, remove the key flag too, or this host will be isolated";
+    "If the cluster runs in plaintext, leave any key setting out, or this host will be isolated";
 
 /// A setting that has no effect where it stands. It keeps no part of the value, which may be a key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,8 +32,6 @@ enum Place {
     Value(String),
     /// In the value of this flag or variable, which names config files.
     ConfigPath(String),
-    /// In an argument that is neither a flag nor a flag's value.
-    IgnoredArgument,
     /// It is the name of a tag that this flag, variable or file sets.
     Tag(String),
 }
@@ -72,12 +70,6 @@ impl EmbeddedSetting {
         };
         found.extend(in_words(&place, &words));
         found
-    }
-
-    /// The settings in an argument that is neither a flag nor a flag's value.
-    pub(crate) fn in_ignored_argument(argument: &str) -> Vec<EmbeddedSetting> {
-        let words: Vec<Word<'_>> = split_words(argument, false).collect();
-        in_words(&Place::IgnoredArgument, &words)
     }
 
     /// The setting, if a tag has the name of a key option. `source` is the flag, variable or file that sets the tag.
@@ -147,7 +139,6 @@ impl EmbeddedSetting {
             Place::Value(source) | Place::ConfigPath(source) => {
                 format!("the value of {source} contains {name}")
             }
-            Place::IgnoredArgument => format!("an ignored argument contains {name}"),
             Place::Tag(source) => format!("{source} sets {name} as a tag, not as an option"),
         }
     }
@@ -155,7 +146,6 @@ impl EmbeddedSetting {
     fn advice(&self) -> String {
         let separate = match &self.place {
             Place::Tag(_) => return "Move the setting out of the tags, or rename the tag".to_owned(),
-            Place::IgnoredArgument => return SEPARATE_FLAGS.to_owned(),
             Place::Value(source) | Place::ConfigPath(source) if source.starts_with('-') => SEPARATE_FLAGS,
             Place::Value(_) | Place::ConfigPath(_) => SEPARATE_VARIABLES,
         };
@@ -164,6 +154,13 @@ impl EmbeddedSetting {
         }
         format!("{separate}. If the value is correct, move it to a config file")
     }
+}
+
+/// True if the text names a flag or a variable that can provide a key, in any way.
+pub(crate) fn may_provide_key(text: &str) -> bool {
+    let is_named =
+        |(entry, variable): &(&Entry, String)| text.contains(entry.flag) || text.contains(variable);
+    WATCHED.iter().any(is_named)
 }
 
 /// A word of a value.

@@ -49,7 +49,6 @@ impl Options {
         }
         self.merge(environment);
         self.merge(flags.clone());
-        self.ignored_key_flag.clone_from(&flags.ignored_key_flag);
     }
 
     /// True if one of the [`ENCRYPTION_KEY_OPTIONS`](super::ENCRYPTION_KEY_OPTIONS) is set.

@@ -57,7 +57,20 @@ impl Options {
     }
 }
 
-/// Converts a size limit to `usize`. `Options::validation_errors` has already rejected negative values.
+/// Converts a size limit to `usize`. `Options::validation_errors` has already rejected negative values. On 32 bits,
+/// a larger limit becomes the size of the largest allocation, which leaves room to add to it.
 pub fn limit_to_usize(limit: i64) -> usize {
-    usize::try_from(limit).unwrap_or_default()
+    limit.clamp(0, isize::MAX as i64) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_beyond_the_address_space_saturates() {
+        assert!(limit_to_usize(4 << 30) >= i32::MAX as usize);
+        assert_eq!(limit_to_usize(i64::MAX), isize::MAX as usize);
+        assert_eq!(limit_to_usize(512), 512);
+    }
 }

@@ -12,7 +12,6 @@ use crate::daemon::setup::Setup;
 use crate::daemon::tags::OwnTags;
 use crate::daemon::{Agent, AgentState, telemetry};
 use crate::events::handlers::Handlers;
-use crate::rpc::dial::UNIX_PREFIX;
 use crate::rpc::server;
 use crate::scripts::environment::RpcAccess;
 use fyrd_core::endpoint::NatMode;
@@ -31,13 +30,12 @@ pub(super) fn create_agent(
     let driver = &instance.handle;
     let watch = setup.driver.restored.watch.clone();
 
-    let socket = Some(&options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let token = admin_socket::socket_path(options).map(|_| admin_socket::generate_handlers_token());
     let token = token.transpose()?;
     let handlers = Handlers::new(
         driver.clone(),
         setup.node().name.clone(),
-        RpcAccess::new(socket.cloned(), token.clone()),
+        RpcAccess::new(admin_socket::address_for_scripts(options), token.clone()),
     );
     handlers.replace_configured(
         std::mem::take(&mut setup.reloadable.handlers),
