@@ -240,6 +240,10 @@ impl From<FlagError> for Failure {
 
 /// Runs a command line and returns the exit code. The first argument is the program's name.
 pub fn run(arguments: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
+    // A process inherits the signals that its parent has blocked, and passes them on to its threads and scripts.
+    #[cfg(unix)]
+    let _ = nix::sys::signal::SigSet::empty().thread_set_mask();
+
     let code = dispatch(arguments.get(1..).unwrap_or_default(), terminal);
     // A command fails if its output could not be written.
     if terminal.finish() { code } else { code.max(FAILED) }

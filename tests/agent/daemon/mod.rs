@@ -8,4 +8,5 @@ mod logs;
 mod memory;
 mod overload;
 mod service_manager;
+mod signal_mask;
 mod syslog;
