@@ -1,7 +1,7 @@
 //! Runs one script, by the system's shell or directly, with input, environment, and one pipe for all output.
 //!
 //! A script is finished when its process has exited. Processes that it leaves behind, such as a daemon, may
-//! keep the output open. That output is read and discarded.
+//! keep the output open. That output is discarded, on Unix by a process that outlives the agent.
 //!
 //! The script's process is reaped last. Until then, no other process group can get its ID, so a signal to the
 //! group reaches no other process. On Windows, a job object replaces the group.
@@ -340,7 +340,7 @@ async fn execute(
     if bytes.len() as u64 == written {
         start.clear();
     }
-    if !(process.output.is_eof || background == BackgroundPolicy::OutliveAgent && process.output.detach()) {
+    if !(process.output.is_eof || background != BackgroundPolicy::Kill && process.output.detach()) {
         drain_in_background(process.output);
     }
     Outcome {

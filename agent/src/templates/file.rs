@@ -1,5 +1,5 @@
 //! Writes the output file of a template. The text first goes to a new file beside the old file. Then the new
-//! file replaces the old file in one step.
+//! file replaces the old file in one step, unless that would lock out the old file's owner or group.
 //!
 //! Until the command for a written file has succeeded, an empty marker file `.NAME.fyrd-due` exists next to the output.
 //! With it, the command also runs after a restart of the agent, or after a reload that corrects the command.
@@ -11,6 +11,7 @@ use std::time::SystemTime;
 
 use fyrd_keys::replace::{self, Access, ReplaceError, Staged};
 
+use super::in_place;
 use crate::{go, sandbox};
 use fyrd_runtime::problem::Problem;
 
@@ -43,9 +44,19 @@ pub(super) fn stage(path: &Path, text: &str, mode: Option<u32>) -> Result<Option
     Ok(Some(staged))
 }
 
-/// Replaces the output file by the staged file. Returns a warning if its former owner or group has lost access.
+/// Replaces the output file by the staged file. If its owner or group would lose access, the file is written in
+/// place. If the agent may not do that either, it replaces the file, and returns a warning.
 pub(super) fn commit(path: &Path, staged: Staged) -> Result<Option<String>, Problem> {
     let old = fs::metadata(path);
+    if let (Ok(old), Ok(new)) = (&old, fs::metadata(staged.path()))
+        && old.is_file()
+        && ownership_warning(path, old, &new).is_some()
+        && let Ok(file) = in_place::open(path, new.permissions())
+    {
+        in_place::overwrite(file, staged.path()).map_err(|error| io_error("write", path, &error))?;
+        return Ok(None);
+    }
+
     staged.commit().map_err(replace_error)?;
     match (old, fs::metadata(path)) {
         (Ok(old), Ok(new)) => Ok(ownership_warning(path, &old, &new)),

@@ -4,6 +4,7 @@
 mod command;
 mod engine;
 mod file;
+mod in_place;
 mod member;
 mod runner;
 mod safe_name;

@@ -129,20 +129,13 @@ a_lost_owner_or_group_is_reported_once() {
     template restricted deployer fyrd 640
     sed -i 's/"min"/"mode": "0600", &/' /etc/fyrd/restricted.json
     render second group owner public private root-group root-owner member restricted
-    chgrp www-data group
-    render third group
-    is_logged 2 '/group: written'
-    is_logged 1 'group www-data.*add the user fyrd.*chgrp www-data /run/fyrd/group'
+    can_read www-data group
+    chown www-data owner
+    render third owner
+    is_logged 2 '/owner: written'
     is_logged 1 '/owner: .* the user www-data'
     is_logged 1 '/restricted: .* the user deployer'
-
-    usermod -aG www-data fyrd
-    restart
-    chgrp www-data group
-    render fourth group
-    can_read www-data group
-    is_logged 3 '/group: written'
-    is_logged 3 'no longer belongs'
+    is_logged 2 'no longer belongs'
 }
 
 export_replaces_a_colleagues_file_only_if_its_readers_stay() {

@@ -5,3 +5,4 @@ mod demos;
 mod examples;
 mod load_balancers;
 mod rendering;
+mod side_effects;
