@@ -13,11 +13,17 @@ use serde::{Deserialize, Serialize};
 /// The name of the file in the snapshot's directory.
 pub(super) const DRAIN_FILE: &str = "drain";
 
-#[derive(Serialize, Deserialize)]
-struct Drain {
+/// A stored drain.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drain {
     /// The name of the drained node, so that a node with another name on a cloned disk is not drained.
     node: String,
-    reason: String,
+    /// The value of the `drain` tag.
+    pub reason: String,
+    /// True if the drain holds even if a tags file lacks it. Fyrd 0.1.24 does not set this, and leaves its
+    /// drain here when an edit of the tags file ends it.
+    #[serde(default)]
+    pub overrides_tags_file: bool,
 }
 
 /// Stores the reason why this node is drained; `None` if it is not drained.
@@ -26,31 +32,32 @@ struct Drain {
 /// If the file cannot be written or removed.
 pub fn store_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<()> {
     let file = path.join(DRAIN_FILE);
-    if read(&file, node).is_ok_and(|stored| stored.as_deref() == reason) {
+    let drain = reason.map(|reason| Drain {
+        node: node.to_owned(),
+        reason: reason.to_owned(),
+        overrides_tags_file: true,
+    });
+    if read(&file, node).is_ok_and(|stored| stored == drain) {
         return Ok(());
     }
 
-    let Some(reason) = reason else {
+    let Some(drain) = drain else {
         retry_while_held(|| fs::remove_file(&file))?;
         // Without the sync, a power cut could bring the drain back.
         return sync_directory(path);
     };
-    let drain = Drain {
-        node: node.to_owned(),
-        reason: reason.to_owned(),
-    };
     replace_bytes(&file, Access::Owner, &serde_json::to_vec(&drain)?).map_err(|error| error.source)
 }
 
-/// The stored reason why `node` is drained; `None` if it is not.
+/// The stored drain of `node`; `None` if it is not drained.
 ///
 /// # Errors
 /// If the file is unreadable or damaged.
-pub fn stored_drain(path: &Path, node: &str) -> io::Result<Option<String>> {
+pub fn stored_drain(path: &Path, node: &str) -> io::Result<Option<Drain>> {
     retry_while_held(|| read(&path.join(DRAIN_FILE), node))
 }
 
-fn read(file: &Path, node: &str) -> io::Result<Option<String>> {
+fn read(file: &Path, node: &str) -> io::Result<Option<Drain>> {
     let content = match fs::read(file) {
         // The snapshot is a file if it is Serf's, and could not be imported.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -59,7 +66,7 @@ fn read(file: &Path, node: &str) -> io::Result<Option<String>> {
         result => result?,
     };
     let drain: Drain = serde_json::from_slice(&content)?;
-    Ok((drain.node == node).then_some(drain.reason))
+    Ok((drain.node == node).then_some(drain))
 }
 
 #[cfg(test)]
@@ -75,7 +82,7 @@ mod tests {
 
         for reason in ["disk\nreplaced", ""] {
             store_drain(path, "a", Some(reason)).unwrap();
-            assert_eq!(stored_drain(path, "a").unwrap().as_deref(), Some(reason));
+            assert_eq!(stored_drain(path, "a").unwrap().unwrap().reason, reason);
             assert_eq!(stored_drain(path, "b").unwrap(), None);
         }
 

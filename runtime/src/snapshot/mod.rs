@@ -59,7 +59,7 @@ use error::StorageError;
 
 pub use backlog::Edit;
 pub use directory::{MAX_STORES_SET_ASIDE, is_locked};
-pub use drain::{store_drain, stored_drain};
+pub use drain::{Drain, store_drain, stored_drain};
 pub use error::{Found, OpenError};
 pub use files::nearest_existing;
 pub use leave::{LeaveCause, Rejoin, SeedsHash};

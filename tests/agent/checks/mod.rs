@@ -3,4 +3,5 @@
 mod boot;
 mod drain;
 mod drain_full_disk;
+mod drain_tags_file;
 mod health;

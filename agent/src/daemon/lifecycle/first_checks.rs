@@ -12,13 +12,17 @@ use super::boot;
 use super::signals::Signals;
 use crate::checks::Checks;
 use crate::daemon::setup::Setup;
-use crate::daemon::tags::readiness::{add_drain, check_room_for_unready, with_failing_checks};
+use crate::daemon::tags::layers::set_or_remove;
+use crate::daemon::tags::readiness::{
+    add_drain, check_room_for_unready, log_kept_drain, with_failing_checks,
+};
 use crate::go;
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_core::node::NodeConfig;
 use fyrd_keys::replace::is_sharing_violation;
+use fyrd_runtime::members::ready::DRAIN;
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::snapshot;
+use fyrd_runtime::snapshot::{self, Drain};
 
 /// The time that an agent waits for the first results of its checks before it joins.
 const FIRST_RESULTS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,14 +34,9 @@ pub(super) async fn start(
     signals: &mut Signals,
     reload: impl Fn(),
 ) -> Result<Option<Checks>, Problem> {
-    let NodeConfig { name, tags, .. } = &mut setup.driver.endpoint.node;
-    if setup.tags_file.is_none()
-        && let Some(path) = setup.snapshot.as_deref()
-        && let Some(reason) = read_drain(path, name)?
-    {
-        add_drain(tags, reason, !setup.reloadable.checks.is_empty());
-    }
+    restore_drain(setup)?;
 
+    let NodeConfig { name, tags, .. } = &mut setup.driver.endpoint.node;
     let socket = Some(&setup.options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let checks = Checks::new(name.clone(), socket.cloned(), tags.clone());
     let specs = std::mem::take(&mut setup.reloadable.checks);
@@ -61,9 +60,43 @@ pub(super) async fn start(
     Ok(Some(checks))
 }
 
-/// The reason for the drain in a snapshot. A file that another program holds fails the start, because a later start
+/// Applies the drain in the snapshot, or removes it if an edit of the tags file has replaced it.
+fn restore_drain(setup: &mut Setup) -> Result<(), Problem> {
+    let NodeConfig { name, tags, .. } = &mut setup.driver.endpoint.node;
+    let Some(path) = setup.snapshot.as_deref() else {
+        return Ok(());
+    };
+    let Some(drain) = read_drain(path, name)? else {
+        return Ok(());
+    };
+    let has_checks = !setup.reloadable.checks.is_empty();
+    let Some(tags_file) = &setup.tags_file else {
+        add_drain(tags, drain.reason, has_checks);
+        return Ok(());
+    };
+
+    let layers = &mut setup.tag_layers;
+    match layers.run_time.get(DRAIN) {
+        Some(value) if *value == drain.reason => layers.starts_with_command_drain = drain.overrides_tags_file,
+        None if drain.overrides_tags_file => {
+            log_kept_drain(tags_file);
+            add_drain(tags, drain.reason, has_checks);
+            set_or_remove(&mut layers.run_time, DRAIN, tags.get(DRAIN));
+            layers.starts_with_command_drain = true;
+        }
+        _ => {
+            if let Err(error) = snapshot::store_drain(path, name, None) {
+                let reason = go::os_error(&error);
+                warn!(target: "agent", "Failed to remove an ended drain from the snapshot {}: {reason}", path.display());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The drain in a snapshot. A file that another program holds fails the start, because a later start
 /// can read it. Other errors may be permanent, so they cause only a warning.
-fn read_drain(path: &Path, node: &str) -> Result<Option<String>, Problem> {
+fn read_drain(path: &Path, node: &str) -> Result<Option<Drain>, Problem> {
     snapshot::stored_drain(path, node).or_else(|error| {
         let problem = format!("Failed to read the drain state in the snapshot {}: {}", path.display(), go::os_error(&error));
         if is_sharing_violation(&error) {

@@ -15,6 +15,8 @@ pub struct TagLayers {
     pub run_time: Tags,
     /// The tags file as the agent last read or wrote it. Any difference on disk is an operator's edit.
     pub last_file_contents: Tags,
+    /// True if the `drain` in `run_time` at the start is one that a command has begun.
+    pub starts_with_command_drain: bool,
 }
 
 impl TagLayers {
@@ -104,6 +106,7 @@ mod tests {
                 configured: tags(old),
                 run_time: tags(file),
                 last_file_contents: tags(file),
+                ..TagLayers::default()
             };
             let mut live = tags(before);
             layers.apply_configured(&tags(new), &mut live);
@@ -119,6 +122,7 @@ mod tests {
             configured: tags("role=web gone=1"),
             run_time: tags("role=db a=1 b=1 drain=disk"),
             last_file_contents: tags("role=db a=1 b=1"),
+            ..TagLayers::default()
         };
         let mut live = tags("role=db a=1 b=1 drain=disk unready=web");
         layers.apply_file("tags.json", tags("a=2 c=3 unready=x fyrd-guest=x"), &mut live);

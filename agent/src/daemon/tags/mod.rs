@@ -213,6 +213,13 @@ impl OwnTags {
         if let Some(path) = self.file()
             && let Some(file) = store::read_file(path).await?
         {
+            // Configuration management rewrites the file without knowing of a drain, so that is no edit of it.
+            if !file.contains_key(DRAIN)
+                && self.store.snapshot_drain().is_some()
+                && layers.last_file_contents.remove(DRAIN).is_some()
+            {
+                readiness::log_kept_drain(path);
+            }
             edited = layers.apply_file(path, file, &mut tags);
         }
         if let Some(configured) = configured {
@@ -245,6 +252,15 @@ impl OwnTags {
             if self.file().is_none() {
                 self.save_drain_if_due(&reloaded.changed).await;
             }
+        }
+
+        let edits_drain = reloaded.edited.iter().any(|name| name == DRAIN);
+        if self.file().is_some() && (edits_drain || reloaded.changed.contains(DRAIN)) {
+            self.store
+                .drain_requests
+                .borrow_mut()
+                .mark_edited(reloaded.number, reloaded.tags.get(DRAIN));
+            self.store.save_drain_to_snapshot().await;
         }
 
         if !reloaded.edited.is_empty() {

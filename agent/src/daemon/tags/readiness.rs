@@ -3,6 +3,8 @@
 //! Load balancers send no traffic to such a node. An operator sets `drain`, for example before maintenance;
 //! its value is the reason.
 
+use tracing::info;
+
 use crate::checks::{self, Checks, Host};
 use crate::daemon::Agent;
 use fyrd_core::node::limits::SERF_PROTOCOLS;
@@ -26,6 +28,11 @@ pub(crate) fn add_drain(tags: &mut Tags, reason: String, has_checks: bool) {
     if room.is_err() {
         tags.insert(DRAIN.to_owned(), "1".to_owned());
     }
+}
+
+/// Explains why the host stays drained, for an operator who has removed the tag on purpose.
+pub(crate) fn log_kept_drain(tags_file: &str) {
+    info!(target: "agent", "Keeping the drain, although {tags_file} has no '{DRAIN}' tag; run 'fyrd drain -off' to end it");
 }
 
 /// Fails if the tags leave no room for the `unready` tag, with which a node advertises failing health checks.

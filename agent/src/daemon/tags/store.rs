@@ -1,4 +1,5 @@
-//! Persists tags in the tags file, and the drain in the snapshot too.
+//! Persists tags in the tags file. A drain that a command has begun is in the snapshot too, so that it survives
+//! when another program rewrites the file.
 //!
 //! A drain takes effect even if the disk hangs, and its write continues in the background. Writes to one file run one
 //! at a time, and each stores the latest request, so a late write cannot undo a newer one.
@@ -34,7 +35,7 @@ pub(super) struct TagStore {
     pub drain_requests: RefCell<DrainRequests>,
     /// Why the requested drain state is not saved; `None` if it is.
     pub drain_save_error: RefCell<Option<String>>,
-    /// The number of calls of [`TagStore::save_drain`]. Only the last one may clear the error.
+    /// The number of attempts to save the drain. Only the last one may clear the error.
     drain_save_count: Cell<u64>,
     /// Locked while the drain is written to the snapshot.
     snapshot: Option<Mutex<Watch>>,
@@ -48,10 +49,15 @@ impl TagStore {
         layers: TagLayers,
         snapshot: Option<Watch>,
     ) -> TagStore {
+        let restored = if layers.starts_with_command_drain {
+            layers.run_time.get(DRAIN)
+        } else {
+            None
+        };
         TagStore {
             file,
+            drain_requests: RefCell::new(DrainRequests::new(restored)),
             layers: Mutex::new(layers),
-            drain_requests: RefCell::default(),
             drain_save_error: RefCell::default(),
             drain_save_count: Cell::default(),
             snapshot: snapshot.map(Mutex::new),
@@ -61,11 +67,39 @@ impl TagStore {
 
     /// Saves the requested drain state. A failure or a timeout is logged, and recorded in `drain_save_error`.
     pub async fn save_drain(self: &Rc<Self>) {
+        let store = Rc::clone(self);
+        self.save(async move { store.write_drain().await }).await;
+    }
+
+    /// Like [`TagStore::save_drain`], after an edit of the tags file, which needs no write itself.
+    pub async fn save_drain_to_snapshot(self: &Rc<Self>) {
+        let store = Rc::clone(self);
+        self.save(async move { store.write_drain_to_snapshot().await })
+            .await;
+    }
+
+    /// The reason of the drain that belongs in the snapshot. With a tags file, a command must have begun it.
+    pub fn snapshot_drain(&self) -> Option<String> {
+        let requests = self.drain_requests.borrow();
+        let value = match self.file {
+            Some(_) => requests.command_value(),
+            None => requests.value_to_save(),
+        };
+        let mut tags = Tags::new();
+        set_or_remove(&mut tags, DRAIN, value);
+        if is_drained(&tags) {
+            tags.remove(DRAIN)
+        } else {
+            None
+        }
+    }
+
+    async fn save(self: &Rc<Self>, write: impl Future<Output = Result<(), Problem>> + 'static) {
         self.drain_save_count.update(|count| count + 1);
         let number = self.drain_save_count.get();
         let store = Rc::clone(self);
         let saved = spawn_local(supervise("the tag store", async move {
-            match store.write_drain().await {
+            match write.await {
                 Err(problem) => store.record_unsaved_drain(problem.to_string()),
                 Ok(()) if store.drain_save_count.get() == number => {
                     store.drain_save_error.take();
@@ -92,9 +126,22 @@ impl TagStore {
         let Some(path) = &self.file else {
             return self.write_drain_to_snapshot().await;
         };
-        // With a tags file, a start ignores the drain in the snapshot.
-        let (written, _) = tokio::join!(self.write_drain_to_file(path), self.write_drain_to_snapshot());
-        written
+        let (file, snapshot) = tokio::join!(self.write_drain_to_file(path), self.write_drain_to_snapshot());
+        if self.snapshot_drain().is_none() {
+            // A drain that is left in either place returns at the next start.
+            return file.and(snapshot);
+        }
+
+        // The snapshot alone keeps a drain, unless the file has another value.
+        if file.is_err()
+            && self.snapshot.is_some()
+            && snapshot.is_ok()
+            && let Ok(stored) = read_file(path).await
+            && !stored.unwrap_or_default().contains_key(DRAIN)
+        {
+            return Ok(());
+        }
+        file
     }
 
     async fn write_drain_to_file(&self, path: &str) -> Result<(), Problem> {
@@ -118,14 +165,7 @@ impl TagStore {
             return Ok(());
         };
         let snapshot = snapshot.lock().await;
-        let mut tags = Tags::new();
-        self.apply_requested_drain(&mut tags);
-        let reason = if is_drained(&tags) {
-            tags.remove(DRAIN)
-        } else {
-            None
-        };
-
+        let reason = self.snapshot_drain();
         let path = snapshot.status().path;
         let node = self.node_name.clone();
         let stored = blocking::run(move || snapshot::store_drain(&path, &node, reason.as_deref())).await;
