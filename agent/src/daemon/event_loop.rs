@@ -3,7 +3,7 @@
 //!
 //! A user event's runs are *reserved* before coalescing, so that they can survive a restart.
 //!
-//! See [`crate::events`] for the terms *run* and *job*.
+//! See [`crate::events`] for the terms *run*, *job* and *departure*.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::status::profile_check::ProfileCheck;
 use super::status::service_log::OutOfServiceLog;
 use crate::events::coalesce::MemberCoalescer;
 use crate::events::filter;
-use crate::events::handlers::{Readiness, ReservedRuns};
+use crate::events::handlers::{Readiness, ReservedRuns, is_departure};
 use crate::events::hub::Subscription;
 use crate::events::user_coalesce::UserCoalescer;
 use fyrd_core::bounds;
@@ -41,6 +41,9 @@ const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often an agent with deferred runs of `once` handlers checks whether it can trust its member list
 /// again.
 const DEFERRED_JOB_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The time at which all coalesced events are due.
+const END_OF_TIME: Time = Time::from_nanos(u64::MAX);
 
 /// Receives the node's events, coalesces them, and dispatches them to handlers and subscribers.
 pub struct EventLoop {
@@ -117,7 +120,28 @@ impl EventLoop {
         }
 
         self.process_queued_events(&mut events).await;
-        self.dispatch_due_events(Time::from_nanos(u64::MAX)).await;
+        self.dispatch_due_events(END_OF_TIME).await;
+        if self.agent.0.snapshot.is_some() {
+            tokio::task::spawn_local(isolate_task(
+                "the event loop",
+                self.dispatch_late_departures(events),
+            ));
+        }
+    }
+
+    /// Dispatches the departures that arrive while the shutdown waits for scripts. The snapshot records them
+    /// in its member list, so the next agent would not report them.
+    async fn dispatch_late_departures(mut self, mut events: Subscription) {
+        while let Some(event) = events.recv().await {
+            let Event::Member { kind, members } = &*event else {
+                continue;
+            };
+            self.member_coalescer.handle(self.now(), *kind, members);
+            let due = self.member_coalescer.poll_events(END_OF_TIME);
+            for event in due.into_iter().filter(is_departure) {
+                self.dispatch(&Arc::new(event), ReservedRuns::default()).await;
+            }
+        }
     }
 
     async fn process_queued_events(&mut self, events: &mut Subscription) {

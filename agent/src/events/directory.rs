@@ -4,6 +4,7 @@
 mod cache;
 mod copies;
 mod header;
+mod listing;
 
 use std::fs;
 use std::io;
@@ -21,10 +22,14 @@ pub(super) use cache::HeaderCache;
 pub(crate) use copies::backup_copy_warnings;
 use fyrd_runtime::blocking;
 use header::{Header, MisplacedHeaderLine};
+use listing::Listing;
 
-/// The maximum number of files. More than this indicates a wrong setting, such as the path of a data
+/// The maximum number of executables. More than this indicates a wrong setting, such as the path of a data
 /// directory.
-const FILES_MAX: usize = 1000;
+const HANDLER_FILES_MAX: usize = 1000;
+
+/// The number of other files that a scan opens, to report those that are meant as handlers.
+const EXAMINED_OTHER_FILES_MAX: usize = 1000;
 
 /// The time without a change after which a file counts as complete. Before that, a program may still be
 /// writing it.
@@ -45,7 +50,11 @@ pub struct HandlerDirectory {
     pub handlers: Vec<HandlerSpec>,
     /// The files that look like handlers but cannot run.
     pub ignored: Vec<IgnoredFile>,
-    /// True if a file changed a moment ago, and may not be complete.
+    /// All executables, whether or not they are handlers. Sorted.
+    pub executables: Vec<PathBuf>,
+    /// The number of files of any kind, on which the cost of a scan depends.
+    pub file_count: usize,
+    /// True if an executable changed a moment ago, and may not be complete.
     pub is_changing: bool,
 }
 
@@ -120,61 +129,60 @@ impl HandlerDirectory {
     }
 
     fn scan(directory: &Path, headers: &mut HeaderCache) -> io::Result<HandlerDirectory> {
-        let mut found = HandlerDirectory::default();
-        let mut files = Vec::new();
-        let mut directories = vec![directory.to_owned()];
-        for path in list_entries(directory)? {
-            match fs::metadata(&path) {
-                Ok(metadata) if metadata.is_dir() => {
-                    match list_entries(&path) {
-                        Ok(inner) => files.extend(inner),
-                        Err(error) => found
-                            .ignored
-                            .push(IgnoredFile::new(path.clone(), &IgnoreReason::Unreadable(error))),
-                    }
-                    directories.push(path);
-                }
-                _ => files.push(path),
-            }
+        let Listing {
+            executables,
+            others,
+            unreadable,
+        } = Listing::read(directory)?;
+        let mut found = HandlerDirectory {
+            file_count: executables.len() + others.len(),
+            ..HandlerDirectory::default()
+        };
+        for (path, error) in unreadable {
+            found
+                .ignored
+                .push(IgnoredFile::new(path, &IgnoreReason::Unreadable(error)));
         }
-
-        files.sort();
-        if let Some(first) = files.get(FILES_MAX) {
+        if let Some(first) = executables.get(HANDLER_FILES_MAX) {
             found.ignored.push(IgnoredFile {
                 path: first.clone(),
                 reason: format!(
-                    "the directory has more than {FILES_MAX} files, so this one and all later ones are \
-                    skipped"
+                    "the directory has more than {HANDLER_FILES_MAX} executables, so this one and all later \
+                    ones are skipped"
                 ),
                 cause: Cause::Invalid,
             });
-            files.truncate(FILES_MAX);
         }
 
-        found.is_changing = directories.iter().chain(&files).any(|path| {
+        let mut files: Vec<&PathBuf> = executables.iter().take(HANDLER_FILES_MAX).collect();
+        found.is_changing = files.iter().any(|path| {
             let metadata = fs::metadata(path);
             metadata
                 .is_ok_and(|metadata| time_since_change(&metadata).is_some_and(|age| age < WRITE_SETTLE_TIME))
         });
+        files.extend(others.iter().take(EXAMINED_OTHER_FILES_MAX));
+        files.sort();
 
         headers.begin_scan();
         for path in files {
-            match read_file(&path, headers) {
+            match read_file(path, headers) {
                 Ok(handler) => found.handlers.extend(handler),
-                Err(reason) => found.ignored.push(IgnoredFile::new(path, &reason)),
+                Err(reason) => found.ignored.push(IgnoredFile::new(path.clone(), &reason)),
             }
         }
+        found.executables = executables;
         Ok(found)
     }
 }
 
 /// Waits until a file has not changed for a moment, because a program may still be writing it. Returns false if the
-/// file is gone. After any other error, the run goes ahead and reports its own result.
+/// file is gone or not executable. After any other error, the run goes ahead and reports its own result.
 pub(super) async fn wait_until_written(file: &Path) -> bool {
     for _ in 0..MAX_SETTLE_WAITS {
-        let file = file.to_owned();
-        let metadata = match blocking::run(move || metadata_once_free(&file)).await.flatten() {
-            Ok(metadata) => metadata,
+        let path = file.to_owned();
+        let metadata = match blocking::run(move || metadata_once_free(&path)).await.flatten() {
+            Ok(metadata) if is_executable(file, &metadata) => metadata,
+            Ok(_) => return false,
             Err(error) => return !is_absent(&error),
         };
         match time_since_change(&metadata) {
@@ -183,6 +191,16 @@ pub(super) async fn wait_until_written(file: &Path) -> bool {
         }
     }
     true
+}
+
+/// True if a scan would accept this file as a handler, or cannot tell.
+pub(super) async fn is_handler(file: &Path) -> bool {
+    let path = file.to_owned();
+    let read = blocking::run(move || match read_file(&path, &mut HeaderCache::default()) {
+        Ok(handler) => handler.is_some(),
+        Err(reason) => IgnoredFile::new(path, &reason).cause != Cause::Invalid,
+    });
+    read.await.unwrap_or(true)
 }
 
 /// A file's metadata. Windows cannot execute a file that another program holds, so this waits for that first.
@@ -265,19 +283,6 @@ enum IgnoreReason {
     InvalidHeader(DefinitionError),
     #[error("it cannot be read: {}", go::os_error(.0))]
     Unreadable(io::Error),
-}
-
-/// The paths in a directory, without hidden files and the copies that editors and packages leave behind.
-fn list_entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut paths = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
-        if name.is_some_and(|name| !is_hidden_or_backup(&name)) {
-            paths.push(path);
-        }
-    }
-    Ok(paths)
 }
 
 /// True for the names of hidden files, and of the backup or disabled copies that editors and package managers
@@ -594,7 +599,7 @@ mod tests {
         assert_eq!(
             HandlerDirectory::read(directory).unwrap(),
             HandlerDirectory {
-                is_changing: true,
+                file_count: 2,
                 ..HandlerDirectory::default()
             }
         );
@@ -630,12 +635,12 @@ mod tests {
     }
 
     #[test]
-    fn files_beyond_the_limit_are_skipped_and_reported() {
+    fn executables_beyond_the_limit_are_skipped_and_reported() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         write_file(directory, "user", 0o755, "");
-        for number in 0..FILES_MAX {
-            fs::write(directory.join(number.to_string()), "").unwrap();
+        for number in 0..HANDLER_FILES_MAX {
+            write_file(directory, &format!("{number}.txt"), 0o755, "");
         }
         let found = HandlerDirectory::read(directory).unwrap();
         assert_eq!(found.handlers, []);
@@ -657,16 +662,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn directory_counts_as_changing_only_just_after_a_file_is_written_or_removed() {
+    async fn directory_counts_as_changing_only_just_after_an_executable_is_written() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         write_file(directory, "hooks/user", 0o755, "");
         let file = directory.join("hooks/user");
         assert!(wait_until_written(&file).await);
+        write_file(directory, "hooks/run.log", 0o644, "");
         assert!(!HandlerDirectory::read(directory).unwrap().is_changing);
 
-        fs::remove_file(&file).unwrap();
+        write_file(directory, "hooks/query", 0o755, "");
         assert!(HandlerDirectory::read(directory).unwrap().is_changing);
+
+        fs::remove_file(&file).unwrap();
         assert!(!wait_until_written(&file).await);
     }
 

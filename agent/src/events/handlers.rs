@@ -10,13 +10,15 @@
 //! A slow script delays neither gossip nor streams. A limited number of events waits for each handler; further events
 //! are dropped, counted and logged.
 //!
-//! Runs for user events are stored in the snapshot, so that the next agent process can resume them after a
-//! restart. A *lane* identifies a handler's queue, and stays the same across reloads.
+//! Runs for user events and departures are stored in the snapshot, so that the next agent process can resume them
+//! after a restart. A *lane* identifies a handler's queue, and stays the same across reloads.
 //!
-//! See [`crate::events`] for the terms *run*, *stored run*, *once job* and *owner*.
+//! See [`crate::events`] for the terms *run*, *stored run*, *departure*, *once job* and *owner*.
 
 mod by_label;
+mod departures;
 mod leave;
+mod missing_file;
 mod owners;
 mod queue;
 mod removal;
@@ -43,6 +45,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 pub(crate) use by_label::by_label;
+pub(crate) use departures::is_departure;
 
 use super::directory::IgnoredFile;
 use super::once::OwnerView;
@@ -140,6 +143,8 @@ struct Shared {
     /// Becomes `true` at the end of the shutdown. No script starts after that; running ones continue without
     /// the agent.
     is_stopped: watch::Sender<bool>,
+    /// True once scripts can no longer reach the agent; see [`Handlers::mark_rpc_closed`].
+    is_rpc_closed: Cell<bool>,
     /// Access to the runs in the snapshot; unset if the agent has no snapshot.
     run_store: OnceCell<RunStore>,
     schedule: RefCell<Schedule<Lane, Job>>,
@@ -160,6 +165,8 @@ struct Handler {
     query_lock: Rc<Mutex<()>>,
     /// Locked while the quorum for an event is being confirmed.
     quorum_lock: Mutex<()>,
+    /// Since when the handler's file has been missing or not executable.
+    file_missing_since: Cell<Option<Instant>>,
     queue_usage: QueueUsage,
     running: Cell<u64>,
     /// Runs that succeeded. This and the next counters are described at [`HandlerStatistics`].
@@ -237,6 +244,7 @@ impl Handlers {
                 once_job_count: Cell::default(),
                 last_outage_number: Cell::default(),
                 is_stopped: watch::Sender::new(false),
+                is_rpc_closed: Cell::new(false),
                 run_store: OnceCell::new(),
                 schedule: RefCell::default(),
                 leave: LeaveProgress::default(),
@@ -319,11 +327,14 @@ impl Handlers {
         for (handler, event) in self.matching_handlers(event) {
             queued.push(Arc::clone(&handler.id));
             let stored = reserved.take(&handler);
-            let job = Job::new(handler, event, stored);
-            if job.handler.spec.conditions.once.is_some() {
-                job.assign(&self.shared);
+            if handler.spec.conditions.once.is_some() {
+                Job::new(handler, event, stored).assign(&self.shared);
+            } else if is_departure(&event) && self.shared.run_store.get().is_some() {
+                for part in departures::split_off_own(event, &self.shared.node_name) {
+                    Job::new(Rc::clone(&handler), part, None).enqueue(&self.shared);
+                }
             } else {
-                job.enqueue(&self.shared);
+                Job::new(handler, event, stored).enqueue(&self.shared);
             }
         }
         reserved.remove_rest(&self.shared, event, &queued);
@@ -392,6 +403,13 @@ impl Handlers {
         is_ready
     }
 
+    /// Records that the agent no longer serves RPC. From now on, only scripts for user events start. The others
+    /// often ask the agent for its members, and would take the error for the list.
+    pub(crate) fn mark_rpc_closed(&self) {
+        self.shared.is_rpc_closed.set(true);
+        self.shared.update_schedule(|_| ());
+    }
+
     /// Waits until the scripts for all queued events have started.
     pub async fn wait_until_all_started(&self) {
         let mut waited = true;
@@ -424,7 +442,7 @@ impl Handlers {
         let keeps_runs = self.shared.schedule.borrow().postpones_stored_runs();
         if queued > 0 {
             let except = if keeps_runs {
-                ", except user events, which run after the restart"
+                ", except user events and those of departed members, which run after the restart"
             } else {
                 ""
             };
@@ -505,6 +523,11 @@ impl Shared {
         }));
     }
 
+    /// True if the shutdown has gone too far for a script to start for this event.
+    fn is_too_late_for(&self, event: &Event) -> bool {
+        *self.is_stopped.borrow() || (self.is_rpc_closed.get() && !matches!(event, Event::User { .. }))
+    }
+
     async fn wait_until_stopped(&self) {
         // This cannot fail, because the sender lives as long as the handlers.
         let _ = self.is_stopped.subscribe().wait_for(|stop| *stop).await;
@@ -535,6 +558,7 @@ impl Handler {
             lane,
             query_lock: replaced.map(|old| Rc::clone(&old.query_lock)).unwrap_or_default(),
             quorum_lock: Mutex::default(),
+            file_missing_since: Cell::default(),
             queue_usage: QueueUsage::default(),
             running: Cell::default(),
             succeeded: Cell::default(),

@@ -9,6 +9,7 @@
 //!   other.
 //! * A *stored run* is recorded in the snapshot, so that it survives a restart. The *previous agent* and the
 //!   *next agent* are the agent processes on this host before and after a restart.
+//! * A *departure* is the leave, failure or reap of members.
 //! * A host is *isolated* while it is out of contact with its cluster, so that it cannot trust its member
 //!   list.
 

@@ -16,7 +16,8 @@ use fyrd_core::serf::Event;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunId(pub(super) u64);
 
-/// One execution of a handler: queued for a user event, or started for an event of any kind.
+/// One execution of a handler: queued for a user event or for members that have departed, or started for an
+/// event of any kind.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
     /// The handler; `None` until the event has been matched against the handlers.
@@ -28,7 +29,7 @@ pub struct Run {
     pub ltime: u64,
     /// The name of a user event, or the type of another event.
     pub name: String,
-    /// The event's payload; empty once the script has started, unless an earlier entry keeps the run queued.
+    /// The event's payload or members; empty once the script has started, unless an earlier entry keeps the run queued.
     pub payload: Payload,
 }
 

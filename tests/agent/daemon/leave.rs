@@ -8,7 +8,7 @@ const SLOW_HANDLER: &str = "-event-handler=user=touch running; while [ -e runnin
 
 #[test]
 fn a_new_agent_starts_while_the_old_one_waits_for_a_handler() {
-    run_in_parallel(&["ports", "snapshot"], |&shared| {
+    run_in_parallel(&["ports", "snapshot", "token"], |&shared| {
         let directory = tempfile::tempdir().unwrap();
         let [gossip, rpc, http] = [(); 3].map(|()| Port::reserve());
         let rpc = format!("-rpc-addr=127.0.0.1:{}", rpc.number());
@@ -17,17 +17,25 @@ fn a_new_agent_starts_while_the_old_one_waits_for_a_handler() {
             "ports" => builder
                 .arg(format!("-bind=127.0.0.1:{}", gossip.number()))
                 .arg(format!("-http-addr=127.0.0.1:{}", http.number())),
+            "token" => builder
+                .with_file("auth.json", r#"{"rpc_auth": "t"}"#)
+                .arg("-config-file=auth.json"),
             _ => builder.arg(format!("-snapshot={}/state", directory.path().display())),
         };
         let mut old = builder.clone().start();
+        let auth = if shared == "token" {
+            "-rpc-auth=t"
+        } else {
+            "-rpc-auth="
+        };
         Kind::Fyrd
-            .run(&["event", &rpc, "-coalesce=false", "deploy"])
+            .run(&["event", &rpc, auth, "-coalesce=false", "deploy"])
             .success();
         until("the handler runs", || old.file("running").exists());
 
         let duplicate = builder.clone().try_start_once().unwrap_err();
         assert!(duplicate.output.contains(" in use"), "{duplicate:?}");
-        Kind::Fyrd.run(&["leave", &rpc]).success();
+        Kind::Fyrd.run(&["leave", &rpc, auth]).success();
         let _new = builder.try_start_once().unwrap();
         assert_eq!(old.wait_for_exit(), Some(0));
     });

@@ -401,7 +401,7 @@ fn runs_dropped_for_a_missing_directory_are_counted_and_logged_without_a_snapsho
     fs::rename(agent.file("handlers"), agent.file("old")).expect("the directory");
     fs::remove_file(agent.file("hold")).expect("the marker");
 
-    agent.wait_for_log("Dropping queued runs whose handler file is missing: 2 (");
+    agent.wait_for_log("Dropping queued runs whose handler file is missing or cannot run: 2 (");
     assert!(shows("done=1 failed=0 ended=0 dropped=2"));
 }
 

@@ -1,6 +1,8 @@
 //! Event handlers: when they run, and what their scripts see.
 
+mod departures;
 mod directory;
+mod directory_changes;
 mod examples;
 mod leaving;
 mod once;

@@ -1,21 +1,29 @@
 //! Lets a new agent wait for one that is exiting, as in `fyrd leave; fyrd agent`.
 //!
-//! An agent that has left closes its RPC address at once, but keeps its other ports and its snapshot while it waits for
-//! handlers. `leave` cannot wait for that, because one of those handlers may have called it.
+//! An agent that has left keeps its ports and its snapshot while it waits for handlers.
+//! `leave` cannot wait for that, because one of those handlers may have called it.
 
 use std::time::{Duration, Instant};
 
 use crate::daemon::setup::Setup;
 use crate::listen;
+use crate::rpc::client::{Client, ClientError};
 use crate::rpc::dial::UNIX_PREFIX;
+use fyrd_core::serf::MemberStatus;
 use fyrd_runtime::{address, snapshot};
 
 /// Waits until a previous agent has released this agent's addresses and snapshot. Gives up after a timeout,
-/// which is short if that agent still serves RPC. Startup then fails with its usual error.
+/// which is short if that agent is not exiting. Startup then fails with its usual error.
 pub(super) async fn wait_for_exit(setup: &Setup) {
     let options = &setup.options;
     let started = Instant::now();
     let mut timeout = RPC_CLOSE_TIMEOUT;
+    if is_in_use(&options.rpc_addr) {
+        let asked = tokio::time::timeout(timeout, may_have_left(&options.rpc_addr, &setup.node().name));
+        if asked.await == Ok(true) {
+            timeout = EXIT_TIMEOUT;
+        }
+    }
     while started.elapsed() < timeout {
         let serves_rpc = is_in_use(&options.rpc_addr);
         let has_node =
@@ -30,6 +38,20 @@ pub(super) async fn wait_for_exit(setup: &Setup) {
     }
 }
 
+/// True if the agent at this RPC address lists the node as left, or refuses to tell. It gets no token,
+/// because any program could be listening there.
+async fn may_have_left(rpc_addr: &str, node: &str) -> bool {
+    let Ok(mut client) = Client::connect(rpc_addr, None).await else {
+        return false;
+    };
+    match client.members().await {
+        Ok(members) => members
+            .iter()
+            .any(|member| member.name == node && member.status == MemberStatus::Left.as_str()),
+        Err(error) => matches!(error, ClientError::Refused(_)),
+    }
+}
+
 fn is_in_use(text: &str) -> bool {
     match text.strip_prefix(UNIX_PREFIX) {
         Some(path) => listen::is_socket_in_use(path),
@@ -37,8 +59,8 @@ fn is_in_use(text: &str) -> bool {
     }
 }
 
-/// How long to wait for a previous agent to close its RPC address. If it still serves RPC then, it is not
-/// exiting.
+/// How long to wait for a previous agent to close its RPC address. If it still serves RPC then and has not
+/// left, it is not exiting.
 const RPC_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest time that an agent needs from a leave to its exit: up to 4 s for handlers, and the last write

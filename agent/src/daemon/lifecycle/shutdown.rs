@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
@@ -37,8 +37,9 @@ const PANIC_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct RunningAgent {
     pub agent: Agent,
     pub driver_task: JoinHandle<StopReason>,
-    /// The RPC server's task. It ends after a client has made the agent leave and has received the response.
     pub rpc_task: JoinHandle<()>,
+    /// Notified after an RPC client has made the agent leave and has received the response.
+    pub left_by_rpc: Rc<Notify>,
     pub signals: Signals,
     pub reloader: Rc<Reloader>,
     pub event_loop: JoinHandle<()>,
@@ -74,10 +75,8 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
     let (code, scripts) = loop {
         let cause = tokio::select! {
             signal = running.signals.next() => StopCause::Signal(signal),
-            served = &mut running.rpc_task => match served {
-                Ok(()) => StopCause::LeftByRpc,
-                Err(_) => StopCause::Panic,
-            },
+            () = running.left_by_rpc.notified() => StopCause::LeftByRpc,
+            _ = &mut running.rpc_task => StopCause::Panic,
             _ = panics::failure() => StopCause::Panic,
             ended = &mut running.driver_task => StopCause::DriverEnded(ended.unwrap_or(StopReason::Stopped)),
         };
@@ -116,13 +115,14 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdown
 
     let node = running.agent.0.driver.clone();
     let rpc = running.rpc_task.abort_handle();
+    let handlers = &running.agent.0.handlers;
     // Stop RPC before the node. Without the node, the server would tell clients that the cluster has no
-    // members.
+    // members. After a leave, both stay until the end, for the handlers of that leave.
     if !running.agent.has_left() {
         rpc.abort();
+        handlers.mark_rpc_closed();
     }
 
-    let handlers = &running.agent.0.handlers;
     let signals = &mut running.signals;
     let postpones_runs = handlers.begin_shutdown();
     running.agent.0.checks.finish().await;
@@ -154,8 +154,9 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdown
             } else {
                 node.stop().await;
             }
-            if !postpones_runs || with_handler_timeout(handlers.wait_until_all_started()).await {
-                deliver_last_events.await;
+            let has_time = !postpones_runs || with_handler_timeout(handlers.wait_until_all_started()).await;
+            deliver_last_events.await;
+            if has_time {
                 with_handler_timeout(handlers.wait_until_all_started()).await;
             }
         }

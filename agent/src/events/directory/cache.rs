@@ -79,6 +79,8 @@ fn device_and_inode(_: &Metadata) -> Option<(u64, u64)> {
 
 #[cfg(all(test, unix))]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
     use crate::events::directory::wait_until_written;
 
@@ -86,6 +88,7 @@ mod tests {
     async fn header_is_cached_only_while_its_file_is_settled_and_unchanged() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path();
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
         let write = |event: &str| {
             std::fs::write(path, format!("# fyrd-on: {event}")).unwrap();
             file.as_file().set_modified(SystemTime::UNIX_EPOCH).unwrap();

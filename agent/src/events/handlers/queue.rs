@@ -159,16 +159,23 @@ impl Shared {
     ) -> T {
         let mut schedule = self.schedule.borrow_mut();
         let result = change(&mut schedule);
+        if self.is_rpc_closed.get() {
+            for job in schedule.remove_runs(|job| self.is_too_late_for(&job.event)) {
+                self.skip_at_shutdown(&job);
+            }
+        }
         while let Some(step) = schedule.poll() {
             match step {
                 Step::Start(job) => self.start_task(Rc::clone(self).run(job)),
-                Step::Skip(job) => {
-                    job.record_skipped_at_shutdown(self);
-                    job.handler.release_queue_slot(&job.event);
-                }
+                Step::Skip(job) => self.skip_at_shutdown(&job),
             }
         }
         result
+    }
+
+    fn skip_at_shutdown(&self, job: &Job) {
+        job.record_skipped_at_shutdown(self);
+        job.handler.release_queue_slot(&job.event);
     }
 
     async fn run(self: Rc<Self>, job: Job) {
@@ -248,7 +255,7 @@ mod tests {
             (host.settle().await, host.stored_stages()),
             (0, vec![Stage::NeedsQuorum])
         );
-        // Runs for member events are not stored, so they cannot be postponed.
+        // Once jobs for member events are not stored, so they cannot be postponed.
         host.deliver(&member_event()).await;
         assert_eq!(host.settle().await, 1);
         host.stop().await;

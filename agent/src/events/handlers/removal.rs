@@ -50,6 +50,8 @@ impl Shared {
 
 #[cfg(all(test, unix))]
 mod tests {
+    use std::time::{Duration, Instant};
+
     use serde_json::json;
 
     use super::*;
@@ -68,8 +70,12 @@ mod tests {
             ..handler_spec(json!({"command": "true"}))
         };
         let host = TestHost::start("a", ClusterState::Single, &[&missing]).await;
-        let lines = LogCounter::with("whose handler file is missing: 3 (");
+        let lines = LogCounter::with("whose handler file is missing or cannot run: 3 (");
 
+        let grace_start = Instant::now().checked_sub(Duration::from_secs(10));
+        host.handlers.active.borrow()[0]
+            .file_missing_since
+            .set(grace_start);
         for event in [user_event(1), member_event(), query()] {
             host.deliver(&event).await;
         }

@@ -10,12 +10,25 @@ use tracing::{info, warn};
 
 use super::Handlers;
 use crate::events::directory::{self, Cause, HandlerDirectory, HeaderCache, IgnoredFile};
+use crate::events::spec::HandlerSpec;
 use crate::go;
 use fyrd_runtime::blocking;
 use fyrd_runtime::problem::Problem;
 
 /// The interval at which the agent reads the directory of handlers.
 const DIRECTORY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of files that the agent scans per interval. It reads a larger directory, such as one with logs
+/// or data, less often, so that the CPU time does not grow with it.
+const FILES_PER_SCAN_INTERVAL: usize = 5000;
+
+/// The longest pause between two scans, in intervals.
+const MAX_SCAN_INTERVALS: u32 = 60;
+
+fn pause_after_scan(file_count: usize) -> Duration {
+    let intervals = u32::try_from(file_count.div_ceil(FILES_PER_SCAN_INTERVAL)).unwrap_or(u32::MAX);
+    DIRECTORY_SCAN_INTERVAL * intervals.clamp(1, MAX_SCAN_INTERVALS)
+}
 
 impl Handlers {
     /// Applies the scan at the agent's start. Fails if another program holds a handler, because a start without
@@ -53,11 +66,13 @@ impl Handlers {
             let path = directory.clone();
             let mut cache = std::mem::take(&mut headers);
             let scan = move || (HandlerDirectory::reread(&path, &mut cache), cache);
+            let mut file_count = 0;
             if let Ok((read, cache)) = blocking::run(scan).await {
                 headers = cache;
+                file_count = read.as_ref().map_or(0, |found| found.file_count);
                 self.apply_directory_if_stable(&directory, read, &mut skipped_scans);
             }
-            sleep(DIRECTORY_SCAN_INTERVAL).await;
+            sleep(pause_after_scan(file_count)).await;
         }
     }
 
@@ -83,17 +98,11 @@ impl Handlers {
     pub(crate) fn apply_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) {
         let previous = self.specs(|spec| spec.file.is_some());
         let (handlers, ignored) = match read {
-            Ok(HandlerDirectory {
-                mut handlers,
-                ignored,
-                ..
-            }) => {
-                let hidden = previous
-                    .iter()
-                    .filter(|spec| ignored.iter().any(|file| file.hides(spec)));
-                handlers.extend(hidden.cloned());
+            Ok(found) => {
+                let mut handlers = self.handlers_to_keep(&found);
+                handlers.extend(found.handlers);
                 handlers.sort_by(|a, b| a.file.cmp(&b.file));
-                (handlers, ignored)
+                (handlers, found.ignored)
             }
             Err(error) => {
                 let directory = IgnoredFile {
@@ -132,12 +141,33 @@ impl Handlers {
         self.set_active(specs);
         info!(target: "agent", "Handlers in {}: {count}", path.display());
     }
+
+    /// The active handlers that stay although a scan has not found them, because their files could not be
+    /// read or have only just gone. An executable that is no longer a handler is not among them.
+    fn handlers_to_keep(&self, found: &HandlerDirectory) -> Vec<HandlerSpec> {
+        let mut kept = Vec::new();
+        for handler in &*self.active.borrow() {
+            let spec = &handler.spec;
+            let Some(file) = &spec.file else { continue };
+            if found.handlers.iter().any(|new| new.file == spec.file) {
+                handler.file_missing_since.set(None);
+                continue;
+            }
+            let is_hidden = found.ignored.iter().any(|ignored| ignored.hides(spec));
+            let is_missing = found.executables.binary_search(file).is_err();
+            if is_hidden || (is_missing && handler.record_missing_file()) {
+                kept.push(spec.clone());
+            }
+        }
+        kept
+    }
 }
 
 #[cfg(all(test, unix))]
 mod tests {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::time::Instant;
 
     use serde_json::json;
 
@@ -145,14 +175,20 @@ mod tests {
     use crate::events::handlers::test_host::{ClusterState, TestHost, handler_spec, user_event};
     use crate::logged::LogCounter;
 
+    #[test]
+    fn a_large_directory_is_scanned_less_often() {
+        let pauses = [0, 5000, 5001, 100_000, usize::MAX].map(|files| pause_after_scan(files).as_secs());
+        assert_eq!(pauses, [1, 1, 2, 20, 60]);
+    }
+
     #[tokio::test(flavor = "local")]
     async fn constantly_changing_directory_is_applied_after_a_limited_number_of_scans() {
         for (is_changing, skipped) in [(false, 0), (true, directory::MAX_SETTLE_WAITS)] {
             let host = TestHost::start("a", ClusterState::Single, &[]).await;
             let directory = HandlerDirectory {
                 handlers: vec![handler_spec(json!({"command": "true"}))],
-                ignored: Vec::new(),
                 is_changing,
+                ..HandlerDirectory::default()
             };
             let mut waited = 0;
             let first = (0..100).find(|_| {
@@ -178,6 +214,12 @@ mod tests {
             }
             let host = TestHost::start("a", ClusterState::Single, &[]).await;
             let scan = || {
+                // No handler is within its grace period.
+                for handler in &*host.handlers.active.borrow() {
+                    handler
+                        .file_missing_since
+                        .set(Instant::now().checked_sub(Duration::from_secs(10)));
+                }
                 host.handlers
                     .apply_directory(directory, HandlerDirectory::read(directory));
                 let specs = host.handlers.specs(|_| true);

@@ -12,9 +12,9 @@ use super::queue::Job;
 use super::removal::Removal;
 use super::skipped::SkipReason;
 use super::{Handler, LOGGED_OUTPUT_MAX_BYTES, Shared, increment};
+use crate::events::environment;
 use crate::events::filter::event_kind_name;
 use crate::events::once::{Owner, OwnerView};
-use crate::events::{directory, environment};
 use crate::scripts::script::{self, Failure, Outcome, OutputLimit, Script};
 use crate::scripts::survivor;
 use crate::scripts::tmpdir;
@@ -76,7 +76,11 @@ impl Handler {
     /// snapshot. Returns the reason to report if the event is a query that gets no response.
     pub(super) async fn run(&self, shared: &Shared, mut job: Job) -> NoAnswer {
         let is_wanted = self.should_run(shared, &job.event).await;
-        let is_due = is_wanted && self.wait_for_file().await;
+        let is_due = is_wanted
+            && tokio::select! {
+                is_usable = self.wait_for_file(&job.event) => is_usable,
+                () = shared.wait_until_stopped() => false,
+            };
         if is_due {
             tmpdir::prepare().await;
         }
@@ -87,7 +91,7 @@ impl Handler {
         }
         self.release_queue_slot(&job.event);
 
-        if *shared.is_stopped.borrow() {
+        if shared.is_too_late_for(&job.event) {
             job.store(shared, Stage::Waiting);
             job.record_skipped_at_shutdown(shared);
             return NoAnswer::Failed;
@@ -131,19 +135,11 @@ impl Handler {
     }
 
     async fn should_run(&self, shared: &Shared, event: &Arc<Event>) -> bool {
-        if *shared.is_stopped.borrow() {
+        if shared.is_too_late_for(event) {
             return false;
         }
         // For other events, the owner was found before the run was scheduled.
         !matches!(**event, Event::Query { .. }) || self.should_handle_query(shared, event).await
-    }
-
-    /// Waits until the handler's file, if it has one, can be executed. Returns false if that file is gone.
-    async fn wait_for_file(&self) -> bool {
-        match &self.spec.file {
-            Some(file) => directory::wait_until_written(file).await,
-            None => true,
-        }
     }
 
     async fn invoke_during_leave(&self, shared: &Shared, job: &mut Job) -> ScriptExit {

@@ -295,7 +295,7 @@ async fn with_independent_order_a_slow_handler_delays_only_its_own_runs() {
 
 /// The running script continues without the agent, and stays in the snapshot as started.
 #[tokio::test(flavor = "local")]
-async fn shutdown_keeps_queued_user_events_but_drops_queued_member_events() {
+async fn shutdown_keeps_queued_user_events_but_drops_the_own_leave() {
     let host = start_host().await;
     let slow = handler(&host.slow_command());
     host.reload(&[&slow]);
@@ -606,8 +606,8 @@ async fn applying_a_directory_scan_resets_the_count_of_skipped_scans() {
                 file: Some("/bin/sh".into()),
                 ..handler(command)
             }],
-            ignored: Vec::new(),
             is_changing,
+            ..HandlerDirectory::default()
         };
         host.handlers
             .apply_directory_if_stable(Path::new("handlers"), Ok(directory), &mut skipped_scans);

@@ -38,7 +38,7 @@ pub(super) struct Schedule<L, J> {
     /// too.
     last_once_job: Option<Ticket>,
     /// Stored runs that are set aside during a leave, and start only if a once job is queued behind them.
-    /// Runs for member events overtake them meanwhile.
+    /// Runs that are not stored overtake them meanwhile.
     parked: BTreeMap<Ticket, (L, J, Persistence)>,
     /// For each handler, its first run that is postponed until the restart. Later stored runs must not
     /// overtake it.
@@ -137,6 +137,20 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
             self.last_once_job = self.last_once_job.max(Some(ticket));
             self.unpark();
         }
+    }
+
+    /// Removes and returns the queued runs that `is_unwanted` selects. They hold up no other run.
+    pub fn remove_runs(&mut self, is_unwanted: impl Fn(&J) -> bool) -> Vec<J> {
+        let mut slots = Vec::new();
+        for (lane, queue) in &self.queues {
+            for (ticket, run) in queue {
+                if run.as_ref().is_some_and(|(job, _)| is_unwanted(job)) {
+                    slots.push((lane.clone(), *ticket));
+                }
+            }
+        }
+        let removed = slots.iter().map(|(lane, ticket)| self.remove_slot(lane, *ticket));
+        removed.flatten().collect()
     }
 
     /// Counts a script of this handler as running, until [`Schedule::mark_exited`] is called.

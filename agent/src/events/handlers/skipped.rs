@@ -38,7 +38,7 @@ pub(super) enum SkipReason {
     Dropped,
     /// Like `Dropped`, for any other run.
     Shutdown,
-    /// The handler's file was not in the handler directory when the run was due.
+    /// The handler's file was missing or could not run when the run was due.
     FileMissing,
     /// The handler was removed, or stopped matching the event, while that was held for coalescing.
     NoLongerMatches,
@@ -130,9 +130,12 @@ fn message_and_advice(reason: SkipReason) -> (&'static str, &'static str) {
         ),
         SkipReason::Shutdown => (
             "Dropping queued runs that could not start before the shutdown",
-            "Only user events survive a restart, and only with a working snapshot",
+            "Only runs for user events and for departed members survive a restart, and only with a working snapshot",
         ),
-        SkipReason::FileMissing => ("Dropping queued runs whose handler file is missing", RESEND),
+        SkipReason::FileMissing => (
+            "Dropping queued runs whose handler file is missing or cannot run",
+            RESEND,
+        ),
         SkipReason::NoLongerMatches => (
             "Dropping queued runs whose handler was removed or no longer matches",
             RESEND,

@@ -1,12 +1,13 @@
 //! Stores handler runs in the snapshot, and resumes them after a restart
 //! (docs/handlers.md#handlers-and-restarts).
 //!
-//! A run for a user event is stored from the arrival of the event until its script has exited. After a
-//! restart, the agent queues the runs that had not started, and waits for the scripts that are still running.
-//! For that wait, a run for a member event is stored too, but only while its script runs. So is a run for a
-//! query with a timeout, which the new agent enforces without delaying other runs.
+//! A run for a user event is stored from the arrival of the event until its script has exited, and a plain
+//! run for a departure of other members from the time it is queued. After a restart, the agent queues the
+//! runs that had not started, and waits for the scripts that are still running. For that wait, a run for any
+//! other member event is stored too, but only while its script runs. So is a run for a query with a timeout,
+//! which the new agent enforces without delaying other runs.
 //!
-//! See [`crate::events`] for the terms *run*, *plain run*, *once job* and *owner*.
+//! See [`crate::events`] for the terms *run*, *plain run*, *departure*, *once job* and *owner*.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -20,7 +21,7 @@ use tracing::{info, warn};
 use super::queue::Job;
 use super::removal::Removal;
 use super::skipped::SkipReason;
-use super::{Handler, Handlers, Shared, increment};
+use super::{Handler, Handlers, Shared, departures, increment};
 use crate::events::filter::event_kind_name;
 use crate::events::label::label;
 use crate::events::spec::HandlerSpec;
@@ -37,7 +38,7 @@ use fyrd_runtime::snapshot::{
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The placeholder for the Lamport time in a stored run whose event is not a user event.
-const NO_LTIME: u64 = 0;
+pub(super) const NO_LTIME: u64 = 0;
 
 /// How often a resumed run that needs a quorum checks whether the node has rejoined its cluster.
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -181,13 +182,15 @@ impl Handlers {
 
         let mut resumed = 0;
         for (id, run) in &waiting {
-            let event = Arc::new(run.event());
-            if run.handler.is_none() && !self.matching_handlers(&event).is_empty() {
+            let (wanted, event) = match departures::decode(run) {
+                Some((handler, event)) => (Some(handler), Arc::new(event)),
+                None => (run.handler.clone(), Arc::new(run.event())),
+            };
+            if wanted.is_none() && !self.matching_handlers(&event).is_empty() {
                 self.resume_unmatched_event(*id, &event);
                 continue;
             }
-            let wanted = run.handler.as_ref();
-            let Some(handler) = wanted.and_then(|wanted| self.find_handler(wanted, Some(&event))) else {
+            let Some(handler) = wanted.and_then(|wanted| self.find_handler(&wanted, Some(&event))) else {
                 self.unclaimed_runs.borrow_mut().push((*id, Arc::clone(run)));
                 continue;
             };
@@ -394,7 +397,7 @@ impl Handler {
             (Event::User { ltime, name, .. }, _) => {
                 (*ltime, name.clone(), Payload::Shared(Arc::clone(event)))
             }
-            (_, Stage::Started(Some(_))) => (NO_LTIME, event_kind_name(event).to_owned(), none),
+            (_, Stage::Started(_)) => (NO_LTIME, event_kind_name(event).to_owned(), none),
             _ => return None,
         };
         Some(Run {
@@ -408,9 +411,23 @@ impl Handler {
 }
 
 impl Job {
+    /// The run's snapshot entry in this stage; `None` if a restart needs none.
+    fn stored_run(&self, shared: &Shared, stage: Stage) -> Option<Run> {
+        let handler = &self.handler;
+        let is_user_event = matches!(*self.event, Event::User { .. });
+        match stage {
+            Stage::Waiting if !is_user_event && handler.spec.conditions.once.is_none() => {
+                departures::encode(&handler.id, &self.event, &shared.node_name)
+            }
+            // There is neither a process to wait for, nor a queued entry to replace.
+            Stage::Started(None) if !is_user_event && self.stored_id.is_none() => None,
+            _ => handler.stored_run(&self.event, stage),
+        }
+    }
+
     /// Records the run in the snapshot with this stage, unless a restart does not need it.
     pub(super) fn store(&mut self, shared: &Shared, stage: Stage) {
-        let Some(mut run) = self.handler.stored_run(&self.event, stage) else {
+        let Some(mut run) = self.stored_run(shared, stage) else {
             return;
         };
         if self.retry_id.is_some() {
@@ -450,15 +467,14 @@ impl Job {
 
     /// Flushes the run's start to disk before its script starts, if the previous agent may have started it
     /// too. Otherwise a script that kills the agent at once would be repeated after every restart.
+    /// Departures are rare, so their starts are always flushed.
     pub(super) async fn persist_start_if_possibly_repeated(&self, shared: &Shared) {
-        let (Some(id), Some(run)) = (
-            self.stored_id,
-            self.handler.stored_run(&self.event, Stage::Started(None)),
-        ) else {
+        let (Some(id), Some(run)) = (self.stored_id, self.stored_run(shared, Stage::Started(None))) else {
             return;
         };
 
         if self.resumed_stage.is_none()
+            && run.ltime != NO_LTIME
             && run.ltime >= shared.node.read(Node::fetched_before).await.unwrap_or(0)
         {
             return;

@@ -15,7 +15,7 @@ use crate::events::spec::HandlerSpec;
 use crate::events::test_node::TestNode;
 use crate::scripts::environment::RpcAccess;
 use crate::scripts::shell::{Shell, quoted};
-use fyrd_core::serf::{Event, MemberEventKind};
+use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, RawAddr, Tags};
 use fyrd_runtime::snapshot::{Restored, Run, RunId, SnapshotConfig, Stage, Watch};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -199,10 +199,20 @@ pub(super) fn user_event(ltime: u64) -> Arc<Event> {
     })
 }
 
+/// The leave of the host `a`. That host does not store its runs for it.
 pub(super) fn member_event() -> Arc<Event> {
+    let member = Member {
+        name: "a".into(),
+        addr: RawAddr::V4([127, 0, 0, 1]),
+        port: 7946,
+        tags: Tags::new(),
+        status: MemberStatus::Left,
+        protocol: [1, 5, 2],
+        delegate: [2, 5, 5],
+    };
     Arc::new(Event::Member {
         kind: MemberEventKind::Leave,
-        members: Vec::new(),
+        members: vec![Arc::new(member)],
     })
 }
 

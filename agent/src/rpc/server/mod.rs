@@ -96,8 +96,8 @@ pub trait Backend: Clone + 'static {
     async fn handlers(&self) -> Vec<HandlerReport>;
     /// Joins the cluster through these addresses. Fails if none answers.
     async fn join(&self, existing: Vec<String>, replay: bool) -> Result<Joined, Problem>;
-    /// Leaves the cluster, and returns when the node has left. The agent must not exit before [`serve`] returns, or the
-    /// client gets no answer.
+    /// Leaves the cluster, and returns when the node has left. The agent must not exit before [`serve`] reports the
+    /// leave, or the client gets no answer.
     async fn leave(&self) -> Result<(), Problem>;
     /// Marks a failed member as left, or removes it.
     async fn force_leave(&self, name: String, prune: bool) -> Result<(), Problem>;
@@ -185,18 +185,10 @@ impl Default for Limits {
     }
 }
 
-/// Serves clients until one of them has made the agent leave and has got its answer. Dropping the future closes all
-/// connections. Call this within a `LocalRuntime`.
-pub async fn serve<B: Backend>(listener: impl Into<Listener>, backend: B) {
-    let left = Rc::new(Notify::new());
-    let accepting = accept(listener.into(), backend, left.clone());
-    tokio::select! {
-        () = left.notified() => {}
-        () = accepting => {}
-    }
-}
-
-async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
+/// Serves clients, and notifies `left` when one of them has made the agent leave and has got its answer. Dropping the
+/// future closes all connections. Call this within a `LocalRuntime`.
+pub async fn serve<B: Backend>(listener: impl Into<Listener>, backend: B, left: Rc<Notify>) {
+    let listener: Listener = listener.into();
     let auth_throttle = AuthThrottle::default();
     let filter_throttle = FilterThrottle::default();
     let member_cache = Rc::new(MemberListCache::default());

@@ -309,7 +309,7 @@ struct Server {
     state: Rc<MemberListState>,
 }
 
-/// Runs `test` with a server. Returns true if the server has ended meanwhile.
+/// Runs `test` with a server. Returns true if the server has reported a leave meanwhile.
 async fn with_server<F: Future<Output = ()>>(token: Option<&str>, test: impl FnOnce(Server) -> F) -> bool {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -331,8 +331,10 @@ async fn with_server<F: Future<Output = ()>>(token: Option<&str>, test: impl FnO
 
     let test = timeout(TIMEOUT, test(server));
     tokio::pin!(test);
+    let left = Rc::new(Notify::new());
     let ended = tokio::select! {
-        () = serve(listener, backend) => true,
+        () = serve(listener, backend, Rc::clone(&left)) => false,
+        () = left.notified() => true,
         done = &mut test => {
             done.expect("the test takes too long");
             return false;

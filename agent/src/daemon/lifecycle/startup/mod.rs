@@ -12,7 +12,7 @@ mod state;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::{JoinHandle, spawn_local};
 use tracing::{info, warn};
 
@@ -202,9 +202,10 @@ async fn spawn_tasks(
 
     console.headline("Starting Serf agent RPC...");
     log_rpc_exposure(&agent, &setup.options.rpc_addr);
+    let left_by_rpc = Rc::new(Notify::new());
     let rpc = spawn_local(supervise(
         "the RPC server",
-        server::serve(parts.rpc, agent.clone()),
+        server::serve(parts.rpc, agent.clone(), Rc::clone(&left_by_rpc)),
     ));
     if let Some(http) = parts.http {
         reload.http_token = http.serve(&agent);
@@ -236,6 +237,7 @@ async fn spawn_tasks(
         agent,
         driver_task: driver,
         rpc_task: rpc,
+        left_by_rpc,
         signals,
         reloader: Rc::new(reload),
         event_loop: events,

@@ -137,7 +137,7 @@ async fn a_client_that_reads_slowly_gets_its_whole_answer() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn a_leave_request_stops_the_server_even_if_the_client_does_not_read_its_event_stream() {
+async fn a_leave_is_reported_even_if_the_client_does_not_read_its_event_stream() {
     let ended = with_server(None, async |server: Server| {
         let mut client = connect_and_handshake(server.addr).await;
         let stream = request("stream", 2, b"\x81\xa4Type\xa1*");

@@ -1,0 +1,201 @@
+//! What a stop does to the runs for member events and queries (docs/handlers.md#handlers-and-restarts).
+
+use crate::support::restarts::{plain, send, stop};
+use crate::support::{Agent, AgentBuilder, Kind, run_in_parallel, until, wait_all_alive, wait_for_statuses};
+
+/// Blocks the queue for as long as the file `hold` exists.
+const SLOW_HANDLER: &str = "-event-handler=user:slow=touch hold; while [ -e hold ]; do sleep 0.05; done";
+const MARK_HANDLER: &str = "-event-handler=user:mark=echo mark >>runs";
+const DEPARTURE_HANDLER: &str =
+    "-event-handler=member-leave,member-failed,member-reap=sed \"s/^/$SERF_EVENT /\" >>runs";
+
+const INPUT_FOR_B: &str = "b\t127.0.0.1\tweb\tdc=north,role=web";
+
+/// Holds member events until the agent stops.
+const HOLDING_PROFILE: &str =
+    "base = \"local\"\n[serf]\ncoalesce_period = \"1h\"\nquiescent_period = \"1h\"\n";
+
+fn watcher() -> AgentBuilder {
+    plain("a").args(["-profile=local", SLOW_HANDLER, MARK_HANDLER, DEPARTURE_HANDLER])
+}
+
+fn start_backend(seed: &Agent) -> Agent {
+    let builder = plain("b").args(["-profile=local", "-tag=role=web", "-tag=dc=north"]);
+    let backend = builder.join(seed).start();
+    wait_all_alive(&[seed, &backend]);
+    backend
+}
+
+fn block_queue(agent: &Agent) {
+    send(agent, "slow");
+    until("the slow handler runs", || agent.file("hold").exists());
+}
+
+fn release_queue(agent: &Agent) {
+    std::fs::remove_file(agent.file("hold")).expect("the marker");
+}
+
+/// Takes the lines that the handlers have written, once all earlier events are handled.
+fn take_runs(agent: &Agent) -> Vec<String> {
+    send(agent, "mark");
+    until("the queue is empty", || agent.read("runs").ends_with("mark\n"));
+    let mut lines = agent.lines("runs");
+    lines.pop();
+    agent.write("runs", "");
+    lines
+}
+
+#[test]
+fn queued_runs_for_a_failure_leave_and_reap_run_once_after_any_stop() {
+    run_in_parallel(&["INT", "TERM", "KILL"], |signal| {
+        let mut a = watcher().start();
+        let mut b = start_backend(&a);
+        block_queue(&a);
+        b.kill();
+        a.wait_for_log("Received event: member-failed");
+        a.cli(&["force-leave", "b"]).success();
+        a.wait_for_log("Received event: member-leave");
+        a.cli(&["force-leave", "-prune", "b"]).success();
+        a.wait_for_log("Received event: member-reap");
+
+        stop(&mut a, signal);
+        release_queue(&a);
+        a.restart();
+        let expected = ["failed", "leave", "reap"].map(|kind| format!("member-{kind} {INPUT_FOR_B}"));
+        assert_eq!(take_runs(&a), expected, "and not this host's own leave");
+
+        stop(&mut a, "KILL");
+        a.restart();
+        assert_eq!(take_runs(&a), [""; 0], "nothing is repeated");
+    });
+}
+
+#[test]
+fn a_handled_leave_is_not_repeated_even_if_its_handler_kills_the_agent() {
+    let mut a = watcher()
+        .arg("-event-handler=member-leave=kill -9 $PPID; echo killed >>runs")
+        .start();
+    start_backend(&a).cli(&["leave"]).success();
+    a.wait_for_exit();
+    until("the script has ended", || a.read("runs").ends_with("killed\n"));
+
+    a.restart();
+    assert_eq!(take_runs(&a), [&format!("member-leave {INPUT_FOR_B}"), "killed"]);
+}
+
+#[test]
+fn a_leave_that_is_still_being_coalesced_runs_after_the_restart_and_the_own_leave_before_the_exit() {
+    run_in_parallel(
+        &[("INT", "member-leave a\t127.0.0.1\t\t\n"), ("TERM", "")],
+        |(signal, own)| {
+            let builder = watcher().with_file("held.toml", HOLDING_PROFILE);
+            let mut a = builder.arg("-profile=./held.toml").start();
+            start_backend(&a).cli(&["leave"]).success();
+            wait_for_statuses(&[&a], &[("a", "alive"), ("b", "left")]);
+
+            stop(&mut a, signal);
+            assert_eq!(a.read("runs"), *own);
+            a.write("runs", "");
+            a.restart();
+            assert_eq!(take_runs(&a), [format!("member-leave {INPUT_FOR_B}")]);
+        },
+    );
+}
+
+#[test]
+fn a_leave_that_arrives_while_the_shutdown_waits_for_a_script_runs_after_the_restart() {
+    let mut a = watcher().start();
+    start_backend(&a).kill();
+    until("the failure is handled", || a.read("runs").ends_with('\n'));
+    a.write("runs", "");
+    block_queue(&a);
+
+    a.signal("INT");
+    a.wait_for_log("requesting serf shutdown");
+    a.cli(&["force-leave", "b"]).success();
+    a.wait_for_exit();
+    release_queue(&a);
+    a.restart();
+    assert_eq!(take_runs(&a), [format!("member-leave {INPUT_FOR_B}")]);
+}
+
+#[test]
+fn a_queued_once_job_for_a_leave_is_not_stored() {
+    let config =
+        r#"{"event_handlers": [{"on": "member-leave", "once": "yes", "command": "echo job >>runs"}]}"#;
+    let mut a = watcher()
+        .with_file("job.json", config)
+        .arg("-config-file=job.json")
+        .start();
+    let b = start_backend(&a);
+    block_queue(&a);
+    b.cli(&["leave"]).success();
+    until("both runs are queued", || {
+        let handlers = &a.info()["handlers"];
+        handlers
+            .values()
+            .filter(|stats| stats.starts_with("queued=1"))
+            .count()
+            == 2
+    });
+
+    stop(&mut a, "TERM");
+    release_queue(&a);
+    a.restart();
+    assert_eq!(take_runs(&a), [format!("member-leave {INPUT_FOR_B}")]);
+}
+
+/// An agent whose handler for these events appends the member list to the file `list`.
+fn lister(events: &str) -> AgentBuilder {
+    let members = format!("{} members -rpc-addr=127.0.0.1:{{rpc}}", Kind::Fyrd.program());
+    AgentBuilder::new(Kind::Fyrd, "a")
+        .with_file("held.toml", HOLDING_PROFILE)
+        .arg("-profile=./held.toml")
+        .arg(format!("-event-handler={events}={members} >>list"))
+}
+
+#[test]
+fn no_member_handler_starts_after_sigterm_has_closed_rpc() {
+    run_in_parallel(&["-snapshot=", "-snapshot=state"], |snapshot| {
+        let mut agent = lister("member-join").arg(*snapshot).start();
+        stop(&mut agent, "TERM");
+        assert!(!agent.file("list").exists(), "{}", agent.read("list"));
+        assert_eq!(agent.log_count("could not start before the shutdown: 1"), 1);
+    });
+}
+
+#[test]
+fn no_query_handler_starts_after_sigterm_has_closed_rpc() {
+    let handler = "-event-handler=query=cat >>runs; while [ -e hold ]; do sleep 0.05; done";
+    let builder = AgentBuilder::new(Kind::Fyrd, "a").with_file("hold", "");
+    let mut agent = builder.arg(handler).start();
+    for payload in ["first", "second"] {
+        agent.cli(&["query", "-timeout=100ms", "q", payload]).success();
+    }
+    until("the first one runs", || agent.read("runs") == "first\n");
+
+    agent.signal("TERM");
+    agent.wait_for_log("Shutdown without a Leave");
+    release_queue(&agent);
+    agent.wait_for_exit();
+    assert_eq!(agent.read("runs"), "first\n");
+    assert_eq!(agent.log_count("could not start before the shutdown: 1"), 1);
+}
+
+#[test]
+fn the_handler_of_the_own_leave_can_list_the_members() {
+    run_in_parallel(&["signal", "command", "handler"], |cause| {
+        let leave = format!("{} leave -rpc-addr=127.0.0.1:{{rpc}}", Kind::Fyrd.program());
+        let mut agent = lister("member-leave")
+            .arg(format!("-event-handler=user:leave={leave}"))
+            .start();
+        match *cause {
+            "signal" => agent.signal("INT"),
+            "command" => drop(agent.cli(&["leave"]).success()),
+            _ => send(&agent, "leave"),
+        }
+        assert_eq!(agent.wait_for_exit(), Some(0));
+        let list = agent.read("list");
+        assert!(list.starts_with("a ") && list.contains("left"), "{list}");
+    });
+}
