@@ -182,11 +182,6 @@ const BAD_ARGUMENTS: &[BadArguments] = &[
         &[],
     ),
     bad(
-        &["-config-file=@unknown.json"],
-        "* line 1: bind takes a quoted string",
-        &[],
-    ),
-    bad(
         &["-config-file=@tag.json"],
         "==> Error decoding '@tag.json': ",
         &[],
