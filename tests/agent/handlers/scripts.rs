@@ -43,9 +43,9 @@ fn builder(kind: Kind, name: &str) -> AgentBuilder {
 
 /// Whether the process is gone or a zombie.
 fn has_exited(pid: &str) -> bool {
-    std::fs::read(format!("/proc/{pid}/cmdline"))
-        .unwrap_or_default()
-        .is_empty()
+    // The command line is also empty during an exec, so it cannot tell.
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    status.map_or(true, |status| status.contains("State:\tZ"))
 }
 
 /// The input of all runs of a handler. For members, only the first event of each kind counts, because

@@ -8,8 +8,6 @@ use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Instant;
 
-use regex::Regex;
-
 use super::{UMASK, matches_documented, read};
 use crate::support::hosts::Hosts;
 use crate::support::process::KillOnDrop;
@@ -64,12 +62,10 @@ fn the_readme_works_as_printed_twice_in_a_row() {
 
 struct Command {
     typed: String,
-    /// The output, with wildcards in place of key fingerprints.
     shown: String,
 }
 
 fn commands(text: &str) -> Vec<Command> {
-    let fingerprint = Regex::new(r"\b[0-9a-f]{8}\b").unwrap();
     let mut commands = Vec::new();
     for block in text.split("```").skip(1).step_by(2) {
         if let Some(typed) = block.strip_prefix("sh\n") {
@@ -85,7 +81,7 @@ fn commands(text: &str) -> Vec<Command> {
             let (typed, shown) = part.split_once('\n').unwrap_or((part, ""));
             commands.push(Command {
                 typed: typed.to_owned(),
-                shown: fingerprint.replace_all(shown, "...").into_owned(),
+                shown: shown.to_owned(),
             });
         }
     }
