@@ -24,6 +24,7 @@ pub mod rpc;
 mod sandbox;
 mod scripts;
 mod secret;
+mod status;
 mod suggest;
 mod templates;
 mod unreadable;

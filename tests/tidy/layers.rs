@@ -28,6 +28,7 @@ const ORDER: &[&str] = &[
     "fyrd_agent::http",
     "fyrd_agent::dns",
     "fyrd_agent::rpc",
+    "fyrd_agent::status",
     "fyrd_agent::templates",
     "fyrd_agent::checks",
     "fyrd_agent::events",

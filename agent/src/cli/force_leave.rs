@@ -87,7 +87,7 @@ fn clear_failed(terminal: &mut Terminal<'_>, flags: &Flags, nanos: i64) -> Resul
         let names = names.map_err(rpc::failed("Error force leaving"))?;
 
         for name in &names {
-            terminal.line(printable::lines(name));
+            terminal.line(printable::word(name));
         }
         if names.is_empty() {
             terminal.hint("No member has been down for that long");

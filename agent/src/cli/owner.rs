@@ -86,7 +86,7 @@ fn report_owner(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), F
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let (owner, me) = find_owner(&mut client, &key, tags.clone(), quorum).await?;
         if !asks_self {
-            terminal.line(printable::lines(&owner));
+            terminal.line(printable::word(&owner));
             Ok(())
         } else if owner == me {
             Ok(())
@@ -108,7 +108,7 @@ async fn find_owner(
         .await
         .map_err(rpc::failed("Error retrieving stats"))?;
     if let Some(warning) = stats::DOUBTS.get(&stats) {
-        let warning = printable::lines(warning);
+        let warning = printable::word(warning);
         return Err(Failure::Error(
             format!("The owner is not known: {warning}").into(),
         ));

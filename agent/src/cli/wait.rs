@@ -142,9 +142,9 @@ impl Condition {
         let Some((member, report)) = members.into_iter().next() else {
             return Ok((None, false));
         };
-        // The elapsed time and the member's age are both in full seconds, rounded down.
-        let elapsed = since.elapsed().unwrap_or_default().as_secs();
-        let is_new = report.age <= elapsed || (!report.version.is_empty() && report.uptime <= elapsed);
+        let age =
+            Duration::from_secs(report.age).saturating_add(Duration::from_millis(report.age_millis.into()));
+        let is_new = age <= since.elapsed().unwrap_or_default();
         let is_met = self.pattern.is_match(&member.status) && is_new;
         Ok((Some(member), is_met))
     }

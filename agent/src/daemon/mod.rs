@@ -40,9 +40,12 @@ use crate::events::handlers::Handlers;
 use crate::events::hub::Hub;
 use crate::rpc::server::Limits;
 use crate::secret::Secret;
+use crate::status::Status;
+use fyrd_core::node::SiteSettings;
 use fyrd_core::serf::{Answer, Command, QueryParams};
+use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
-use fyrd_runtime::driver::{CommandError, Handle, QueryReplies, Stopped};
+use fyrd_runtime::driver::{CommandError, Handle, NodeStatus, QueryReplies, Stopped};
 use fyrd_runtime::host_keys::HostKeys;
 use fyrd_runtime::members::sites::Sites;
 use fyrd_runtime::problem::Problem;
@@ -75,8 +78,8 @@ struct AgentState {
     /// A warning if unauthenticated clients can read or control the agent through the RPC port.
     rpc_warning: Option<String>,
     started_at: Time,
-    /// The name of the timing profile.
-    profile_name: String,
+    /// The timing profile.
+    profile: Profile,
     templates: crate::templates::Templates,
     rpc_limits: Limits,
     tags: tags::OwnTags,
@@ -93,8 +96,8 @@ struct AgentState {
     has_left: Cell<bool>,
     /// The state of the snapshot, if there is one.
     snapshot: Option<Watch>,
-    /// The tag that names the site of a host, if there is one.
-    site_tag: Option<String>,
+    /// The tag that names the site of a host, and the timing within a site, if there is such a tag.
+    site: Option<SiteSettings>,
     /// Tracks the sites in which all hosts have failed.
     site_outage_monitor: status::silent_sites::SiteOutageMonitor,
     /// The fingerprint of the current options.
@@ -107,14 +110,32 @@ impl AgentState {
     fn uptime(&self) -> std::time::Duration {
         fyrd_runtime::clock::now().since(self.started_at)
     }
+
+    /// Completes the node's status with that of the other components.
+    fn status(&self, node: NodeStatus) -> Status {
+        Status {
+            name: self.name.clone(),
+            profile: self.profile.name.clone(),
+            started: self.started_at,
+            uptime: self.uptime(),
+            is_gateway: self.relay_port_count > 0,
+            encryption_warning: encryption::encryption_step_warning_for_keys(node.keys),
+            node,
+            host_key_problems: self.host_keys.as_ref().map(|hosts| hosts.problems()),
+            handlers: self.handlers.statistics().into_iter().collect(),
+            templates: self.templates.reports().into_iter().collect(),
+            snapshot: self.snapshot.as_ref().map(Watch::status),
+            checks: self.checks.reports(),
+            is_booting: self.checks.is_booting(),
+        }
+    }
 }
 
 impl Agent {
     /// Stores the current options and their fingerprint. Call this whenever the options change.
     fn set_current_options(&self, options: &config::options::Options) {
-        self.0
-            .config_fingerprint
-            .set(config::fingerprint::compute(options));
+        let fingerprint = config::fingerprint::compute(options, &self.0.profile, self.0.site.as_ref());
+        self.0.config_fingerprint.set(fingerprint);
         self.0.options.replace(options.clone());
     }
 
@@ -161,7 +182,7 @@ impl Agent {
 
     /// The members, grouped by site. `None` if `site_tag` is not set, or if the node has stopped.
     async fn sites(&self) -> Option<Sites> {
-        let tag = self.0.site_tag.clone()?;
+        let tag = self.0.site.as_ref()?.tag().to_owned();
         self.0.driver.read(move |node| Sites::of(node, &tag)).await.ok()
     }
 

@@ -39,10 +39,14 @@ pub fn json(text: &str) -> String {
     escaped
 }
 
-/// True for characters that control a terminal: control characters, and those that change the direction of
-/// text.
+/// True for control characters, and for Unicode's line and paragraph separators, at which some parsers end a line.
+pub fn may_break_line(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{2028}' | '\u{2029}')
+}
+
+/// True for characters that control a terminal: those that may break a line, or change the direction of text.
 fn controls_terminal(character: char) -> bool {
-    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    may_break_line(character) || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Escapes control characters, except the ones for which `keep` returns true. `keep` gets the character and the next
@@ -80,6 +84,7 @@ mod tests {
             ("\u{1b}[2Jx\u{7}\0", "\\x1b[2Jx\\x07\\x00"),
             ("a\nb\tc\rd", "a\\nb\\tc\\rd"),
             ("\u{7f}\u{9b}31m", "\\x7f\\u009b31m"),
+            ("a\u{2028}b\u{2029}", "a\\u2028b\\u2029"),
             ("a\u{202e}b\u{2066}", "a\\u202eb\\u2066"),
         ];
         for (text, escaped) in table {

@@ -11,11 +11,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use chrono::{SecondsFormat, Utc};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
+use super::members;
 use super::unready_since::UnreadySince;
-use super::{clock, members};
 use crate::events::filter::event_kind_name;
 use crate::events::hub::Subscription;
 use fyrd_core::serf::{Event, INTERNAL_PREFIX};
@@ -191,7 +192,7 @@ impl Feed {
     }
 
     fn push(&self, kind: &'static str, name: Option<String>, mut object: Value) {
-        object["time"] = clock::format_millis(SystemTime::now()).into();
+        object["time"] = Utc::now().to_rfc3339_opts(SecondsFormat::Millis, true).into();
         let text = object.to_string();
 
         let number = {

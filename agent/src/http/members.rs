@@ -1,13 +1,14 @@
 //! Members as JSON, with filters, and as scrape targets for Prometheus.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::clock;
 use super::params::Params;
 use crate::events::source::MemberDetails;
+use crate::status::format_timestamp;
 use fyrd_core::serf::coordinate::distance;
 use fyrd_core::serf::{Member, MemberStatus, Tags};
 use fyrd_core::time::Time;
@@ -15,15 +16,19 @@ use fyrd_runtime::members::ready::{is_ready, parse_threshold, retain_ready};
 use fyrd_runtime::members::tag_port;
 use fyrd_runtime::problem::Problem;
 
-/// A member as JSON, like in `members -format=json`.
+/// A member as JSON, like in `members -format=json`. The keys are in alphabetical order, as in all responses.
 #[derive(Debug, Serialize)]
 pub(super) struct MemberJson<'a> {
+    addr: SocketAddr,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    coordinate: Option<Option<Coordinate>>,
     name: &'a str,
-    addr: String,
     port: u16,
-    tags: &'a Tags,
-    status: &'static str,
     protocol: Protocol,
+    #[serde(flatten)]
+    details: Option<DetailsJson>,
+    status: &'static str,
+    tags: &'a Tags,
 }
 
 #[derive(Debug, Serialize)]
@@ -33,49 +38,54 @@ struct Protocol {
     version: u8,
 }
 
-/// Converts a member for JSON output.
-pub(super) fn json(member: &Member) -> MemberJson<'_> {
-    let [min, max, version] = member.delegate;
-    MemberJson {
-        name: &member.name,
-        addr: member.addr.socket(member.port).to_string(),
-        port: member.port,
-        tags: &member.tags,
-        status: member.status.as_str(),
-        protocol: Protocol { max, min, version },
-    }
-}
-
-/// A member with details as JSON.
 #[derive(Debug, Serialize)]
-pub(super) struct DetailedMemberJson<'a> {
-    #[serde(flatten)]
-    member: MemberJson<'a>,
+struct DetailsJson {
     ready: bool,
-    since: Option<String>,
     /// The estimated round trip from this agent, in milliseconds.
     rtt: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    coordinate: Option<Option<Coordinate>>,
+    since: Option<String>,
 }
 
 /// A network coordinate. All numbers are seconds, except the error.
 #[derive(Debug, Serialize)]
 struct Coordinate {
-    vec: [f64; 8],
-    height: f64,
     adjustment: f64,
     error: f64,
+    height: f64,
+    vec: [f64; 8],
+}
+
+/// The body of `/v1/members`. It is serialized directly, because a `serde_json::Value` of thousands of members costs
+/// several times as much.
+#[derive(Debug, Serialize)]
+pub(super) struct MemberList<'a> {
+    pub(super) index: String,
+    pub(super) members: Vec<MemberJson<'a>>,
+}
+
+/// Converts a member for JSON output.
+pub(super) fn json(member: &Member) -> MemberJson<'_> {
+    let [min, max, version] = member.delegate;
+    MemberJson {
+        addr: member.addr.socket(member.port),
+        coordinate: None,
+        name: &member.name,
+        port: member.port,
+        protocol: Protocol { max, min, version },
+        details: None,
+        status: member.status.as_str(),
+        tags: &member.tags,
+    }
 }
 
 /// Members with their details as JSON. `details` has an entry for each member, in the same order, and a last entry for
-/// the agent itself. `unready_since` returns when a live member became unready or drained.
+/// the agent itself. `unready_since` returns when a live member became unready or drained, if that is known.
 pub(super) fn detailed<'a>(
     members: &'a [Arc<Member>],
     details: &[MemberDetails],
     unready_since: impl Fn(&str) -> Option<Time>,
     with_coordinates: bool,
-) -> Vec<DetailedMemberJson<'a>> {
+) -> Vec<MemberJson<'a>> {
     let own = details.last().and_then(|details| details.coordinate);
     let detailed = members.iter().zip(details).map(|(member, details)| {
         let rtt = own.zip(details.coordinate).map(|(a, b)| distance(&a, &b));
@@ -85,15 +95,21 @@ pub(super) fn detailed<'a>(
             adjustment: coordinate.adjustment,
             error: coordinate.error,
         });
-        DetailedMemberJson {
-            member: json(member),
-            ready: is_ready(member),
-            since: unready_since(&member.name)
-                .or(details.since)
-                .map(clock::format_seconds),
-            // Digits beyond the microsecond are noise.
-            rtt: rtt.map(|seconds| (seconds * 1e6).round() / 1e3),
+        let ready = is_ready(member);
+        let since = if member.status == MemberStatus::Alive && !ready {
+            unready_since(&member.name)
+        } else {
+            details.since
+        };
+        MemberJson {
             coordinate: with_coordinates.then_some(coordinate),
+            details: Some(DetailsJson {
+                ready,
+                // Digits beyond the microsecond are noise.
+                rtt: rtt.map(|seconds| (seconds * 1e6).round() / 1e3),
+                since: since.map(format_timestamp),
+            }),
+            ..json(member)
         }
     });
     detailed.collect()
@@ -384,7 +400,7 @@ mod tests {
         let text = serde_json::to_string(&json(&cluster()[0])).unwrap();
         assert_eq!(
             text,
-            r#"{"name":"w2","addr":"10.0.0.1:7946","port":7946,"tags":{"http":"8081","role":"web"},"status":"alive","protocol":{"max":5,"min":2,"version":4}}"#
+            r#"{"addr":"10.0.0.1:7946","name":"w2","port":7946,"protocol":{"max":5,"min":2,"version":4},"status":"alive","tags":{"http":"8081","role":"web"}}"#
         );
     }
 
@@ -400,11 +416,11 @@ mod tests {
             (None, Some(at_height(0.001))),
         ]
         .map(|(since, coordinate)| MemberDetails { since, coordinate });
-        let shown = |unready: fn(&str) -> Option<Time>, with_coordinates| {
-            serde_json::to_value(detailed(&members, &details, unready, with_coordinates)).unwrap()
+        let shown = |members: &[Arc<Member>], unready: fn(&str) -> Option<Time>, with_coordinates| {
+            serde_json::to_value(detailed(members, &details, unready, with_coordinates)).unwrap()
         };
 
-        let plain = shown(|_| None, false);
+        let plain = shown(&members, |_| None, false);
         assert_eq!(plain[0]["name"], "w2");
         assert_eq!(
             (&plain[0]["ready"], &plain[1]["ready"]),
@@ -417,7 +433,10 @@ mod tests {
         );
         assert!(plain[0].get("coordinate").is_none());
 
+        members[0] = member("w2", MemberStatus::Alive, &[("drain", "disk")]);
+        assert!(shown(&members, |_| None, false)[0]["since"].is_null());
         let unready = shown(
+            &members,
             |name| (name == "w2").then(|| fyrd_runtime::clock::from_unix(Time::from_nanos(3_000_000_000))),
             true,
         );

@@ -14,9 +14,10 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::members;
-use super::statistics::{MemberChanges, Statistics, Totals};
+use super::totals::Totals;
 use crate::checks::State;
 use crate::events::handlers::by_label;
+use crate::status::Status;
 use fyrd_core::node::Site;
 use fyrd_core::node::{Reach, Reachability};
 use fyrd_core::serf::measures::RoundTrips;
@@ -25,7 +26,8 @@ use fyrd_core::swim::measures::Tally;
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
 use fyrd_runtime::members::reach;
-use fyrd_runtime::members::sites::count_ready;
+use fyrd_runtime::members::ready::is_drained;
+use fyrd_runtime::members::sites::{Sites, count_ready};
 use fyrd_runtime::{panics, snapshot};
 
 /// The media type of [`text`].
@@ -35,7 +37,12 @@ pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0
 const NAMED_FAILURES_MAX: usize = 8;
 
 /// Formats the metrics as text.
-pub(super) fn text(statistics: Statistics, members: &[Arc<Member>]) -> Result<String, fmt::Error> {
+pub(super) fn text(
+    status: Status,
+    totals: Totals,
+    sites: Option<Sites>,
+    members: &[Arc<Member>],
+) -> Result<String, fmt::Error> {
     let mut statuses = BTreeMap::from(["alive", "leaving", "left", "failed"].map(|status| (status, 0)));
     for member in members {
         *statuses.entry(member.status.as_str()).or_insert(0) += 1;
@@ -45,17 +52,21 @@ pub(super) fn text(statistics: Statistics, members: &[Arc<Member>]) -> Result<St
         .iter()
         .filter(|member| member.status == MemberStatus::Failed);
     let failed: BTreeSet<&Arc<str>> = failed.map(|member| &member.name).collect();
-    let position = members::position(members, &statistics.name);
 
+    let mut process = Registry::with_prefix("process");
+    process.register_collector(Box::new(ProcessCollector {
+        started: status.started,
+        memory: totals.memory,
+    }));
     let mut agent = Registry::with_prefix("fyrd");
     agent.register_collector(Box::new(AgentCollector {
         statuses,
         failed: failed.into_iter().take(NAMED_FAILURES_MAX).cloned().collect(),
-        position,
-        statistics: statistics.clone(),
+        position: members::position(members, &status.name),
+        status,
+        totals,
+        sites,
     }));
-    let mut process = Registry::with_prefix("process");
-    process.register_collector(Box::new(ProcessCollector(statistics)));
 
     let mut text = String::new();
     encode_registry(&mut text, &agent)?;
@@ -66,34 +77,39 @@ pub(super) fn text(statistics: Statistics, members: &[Arc<Member>]) -> Result<St
 
 #[derive(Debug)]
 struct AgentCollector {
-    statuses: BTreeMap<&'static str, i64>,
+    statuses: BTreeMap<&'static str, u32>,
     failed: Vec<Arc<str>>,
     position: Option<usize>,
-    statistics: Statistics,
+    status: Status,
+    totals: Totals,
+    sites: Option<Sites>,
 }
 
 #[derive(Debug)]
-struct ProcessCollector(Statistics);
+struct ProcessCollector {
+    started: Time,
+    memory: Option<(f64, f64)>,
+}
 
 /// Writes metrics in the OpenMetrics text format.
 struct MetricWriter<'a>(DescriptorEncoder<'a>);
 
-type Labels<'a> = &'a [(&'a str, &'a str)];
+type Labels<'a, const N: usize> = [(&'a str, &'a str); N];
 
 impl MetricWriter<'_> {
-    fn gauge(&mut self, name: &str, help: &str, value: f64) -> fmt::Result {
-        self.gauges(name, help, [(&[] as Labels<'_>, value)])
+    fn gauge(&mut self, name: &str, help: &str, value: impl Into<f64>) -> fmt::Result {
+        self.gauges(name, help, [([], value)])
     }
 
-    fn gauges<'a>(
+    fn gauges<'a, const N: usize>(
         &mut self,
         name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (Labels<'a>, f64)>,
+        values: impl IntoIterator<Item = (Labels<'a, N>, impl Into<f64>)>,
     ) -> fmt::Result {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (labels, value) in values {
-            ConstGauge::new(value).encode(metric.encode_family(&labels)?)?;
+            ConstGauge::<f64>::new(value.into()).encode(metric.encode_family(&labels.as_slice())?)?;
         }
         Ok(())
     }
@@ -102,23 +118,23 @@ impl MetricWriter<'_> {
         let mut metric = self
             .0
             .encode_descriptor(name, help, Some(&unit), MetricType::Gauge)?;
-        let none: Labels<'_> = &[];
+        let none: &[(&str, &str)] = &[];
         ConstGauge::new(value).encode(metric.encode_family(&none)?)
     }
 
     fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
-        self.counters(name, help, [(&[] as Labels<'_>, value)])
+        self.counters(name, help, [([], value)])
     }
 
-    fn counters<'a>(
+    fn counters<'a, const N: usize>(
         &mut self,
         name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (Labels<'a>, u64)>,
+        values: impl IntoIterator<Item = (Labels<'a, N>, u64)>,
     ) -> fmt::Result {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
         for (labels, value) in values {
-            ConstCounter::new(value).encode(metric.encode_family(&labels)?)?;
+            ConstCounter::new(value).encode(metric.encode_family(&labels.as_slice())?)?;
         }
         Ok(())
     }
@@ -139,7 +155,7 @@ impl MetricWriter<'_> {
         metric.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)
     }
 
-    fn info(&mut self, name: &str, help: &str, labels: Labels<'_>) -> fmt::Result {
+    fn info(&mut self, name: &str, help: &str, labels: Labels<'_, 2>) -> fmt::Result {
         // Many readers do not know the OpenMetrics type "info". A gauge with the value 1 has the same effect.
         self.gauges(&format!("{name}_info"), help, [(labels, 1.0)])
     }
@@ -151,8 +167,8 @@ impl Collector for AgentCollector {
         self.build_and_keys(writer)?;
         self.membership(writer)?;
         self.sites(writer)?;
-        network(writer, &self.statistics)?;
-        messages(writer, &self.statistics.totals)?;
+        network(writer, &self.status, &self.totals)?;
+        messages(writer, &self.totals)?;
         self.checks(writer)?;
         self.handlers(writer)?;
         self.templates(writer)?;
@@ -168,19 +184,19 @@ impl Collector for AgentCollector {
 
 impl AgentCollector {
     fn build_and_keys(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
-        let Statistics { profile, keys, .. } = &self.statistics;
+        let Status { profile, node, .. } = &self.status;
         writer.info(
             "build",
             "Agent version and timing profile",
-            &[("version", env!("CARGO_PKG_VERSION")), ("profile", profile)],
+            [("version", env!("CARGO_PKG_VERSION")), ("profile", profile)],
         )?;
 
-        if let Some(step) = self.statistics.encryption_step {
+        if let Some(keys) = node.keys {
             let help = "Step of turning encryption on; below 3, the agent accepts plaintext";
-            writer.gauge("encryption_step", help, f64::from(step))?;
+            writer.gauge("encryption_step", help, keys.step as u8)?;
         }
 
-        if let Some(keys) = keys {
+        if let Some(keys) = node.enforced_keys() {
             writer.gauge(
                 "keyring_keys",
                 "Number of keys in the keyring; all of them decrypt",
@@ -190,7 +206,7 @@ impl AgentCollector {
                 "primary_key",
                 "The primary key, which encrypts; more than one fingerprint in a cluster means an \
                  unfinished rotation",
-                &[
+                [
                     ("fingerprint", &keys.fingerprint.to_string()),
                     ("cipher", &keys.cipher.to_string()),
                 ],
@@ -200,40 +216,35 @@ impl AgentCollector {
     }
 
     fn membership(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
-        let stats = &self.statistics.stats;
-        let labels: Vec<_> = self
-            .statuses
-            .iter()
-            .map(|(status, count)| ([("status", *status)], *count as f64))
-            .collect();
+        let stats = &self.status.node.stats;
+        let statuses = self.statuses.iter();
         writer.gauges(
             "members",
             "Members by status, including this one",
-            labels.iter().map(|(labels, count)| (&labels[..], *count)),
+            statuses.map(|(status, count)| ([("status", *status)], *count)),
         )?;
-        let failed: Vec<_> = self.failed.iter().map(|name| [("member", &**name)]).collect();
         writer.gauges(
             "member_failed",
             "The first few failed members by name",
-            failed.iter().map(|labels| (&labels[..], 1.0)),
+            self.failed.iter().map(|name| ([("member", &**name)], 1.0)),
         )?;
 
         writer.gauge(
             "health_score",
             "Local health score (Lifeguard); 0 is healthy",
-            f64::from(stats.health_score),
+            stats.health_score,
         )?;
         writer.gauge(
             "isolated",
             "Whether this agent has lost contact with the other members",
-            f64::from(u8::from(stats.isolated)),
+            stats.isolated,
         )?;
         writer.gauge(
             "overloaded",
             "Whether this agent is short of CPU time, and so detects failures later",
-            f64::from(u8::from(self.statistics.is_overloaded)),
+            self.status.node.is_overloaded,
         )?;
-        reachability(writer, &self.statistics.reachability)?;
+        reachability(writer, &self.status.node.reachability)?;
         writer.gauge(
             "accused",
             "Reports in the last 3 minutes that this host does not answer; 0 below the warning threshold",
@@ -242,7 +253,7 @@ impl AgentCollector {
         writer.gauge(
             "ready",
             "Whether /readyz reports this host as ready",
-            f64::from(u8::from(self.statistics.is_ready())),
+            self.status.is_ready(),
         )?;
         if let Some(position) = self.position {
             writer.gauge(
@@ -252,45 +263,33 @@ impl AgentCollector {
             )?;
         }
 
-        let MemberChanges {
-            join,
-            leave,
-            failed,
-            update,
-            reap,
-            flap,
-        } = self.statistics.totals.members;
+        let changes = &self.totals.members;
         writer.counters(
             "member_events",
             "Member events by type; a flap is a join soon after a failure",
             [
-                (&[("event", "join")][..], join),
-                (&[("event", "leave")], leave),
-                (&[("event", "failed")], failed),
-                (&[("event", "update")], update),
-                (&[("event", "reap")], reap),
-                (&[("event", "flap")], flap),
+                ([("event", "join")], changes.join),
+                ([("event", "leave")], changes.leave),
+                ([("event", "failed")], changes.failed),
+                ([("event", "update")], changes.update),
+                ([("event", "reap")], changes.reap),
+                ([("event", "flap")], changes.flap),
             ],
         )?;
         writer.counter(
             "isolations",
             "Number of times this agent has become isolated",
-            self.statistics.totals.isolations,
+            self.totals.isolations,
         )
     }
 
     fn sites(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
-        let Some(sites) = &self.statistics.sites else {
+        let Some(sites) = &self.sites else {
             return Ok(());
         };
-        let labels: Vec<_> = sites
-            .list
-            .iter()
-            .map(|site| [("site", site.name.as_str())])
-            .collect();
         let mut gauges = |name: &str, help: &str, value: fn(&Site) -> Option<f64>| {
-            let values = labels.iter().zip(&sites.list);
-            let values = values.filter_map(|(label, site)| Some((&label[..], value(site)?)));
+            let values = sites.list.iter();
+            let values = values.filter_map(|site| Some(([("site", &*site.name)], value(site)?)));
             writer.gauges(name, help, values)
         };
 
@@ -310,7 +309,7 @@ impl AgentCollector {
         gauges(
             "site_silent",
             "Whether all members of a site have failed at once",
-            |site| Some(f64::from(u8::from(site.silent_since.is_some()))),
+            |site| Some(site.silent_since.is_some().into()),
         )
     }
 
@@ -318,107 +317,80 @@ impl AgentCollector {
         writer.gauge(
             "drained",
             "Whether an operator has taken this host out of service (fyrd drain)",
-            f64::from(u8::from(self.statistics.is_drained)),
+            is_drained(&self.status.node.tags),
         )?;
 
-        let checks = &self.statistics.checks;
+        let checks = &self.status.checks;
         if checks.is_empty() {
             return Ok(());
         }
-        let labels: Vec<_> = checks
-            .iter()
-            .map(|check| [("check", check.name.as_str())])
-            .collect();
-        let passing = checks
-            .iter()
-            .map(|check| f64::from(u8::from(check.state == State::Passing)));
+        let checks = || checks.iter().map(|check| ([("check", &*check.name)], check));
         writer.gauges(
             "check_passing",
             "Whether a health check is passing",
-            labels.iter().map(|label| &label[..]).zip(passing),
+            checks().map(|(labels, check)| (labels, check.state == State::Passing)),
         )?;
         writer.gauges(
             "check_duration_seconds",
             "Duration of the last run of a health check",
-            labels
-                .iter()
-                .map(|label| &label[..])
-                .zip(checks.iter().map(|check| check.seconds)),
+            checks().map(|(labels, check)| (labels, check.seconds)),
         )
     }
 
     fn handlers(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
-        let handlers = by_label(&self.statistics.handlers);
+        let handlers = by_label(&self.status.handlers);
         if handlers.is_empty() {
             return Ok(());
         }
 
-        let mut runs = Vec::new();
-        for (name, statistics) in &handlers {
-            for (result, count) in [
-                ("done", statistics.succeeded),
-                ("failed", statistics.failed),
-                ("ended", statistics.killed),
-                ("dropped", statistics.dropped),
-                ("unsent", statistics.unsent),
-            ] {
-                runs.push(([("handler", name.as_str()), ("result", result)], count));
-            }
-        }
+        let runs = handlers.iter().flat_map(|(name, handler)| {
+            let results = [
+                ("done", handler.succeeded),
+                ("failed", handler.failed),
+                ("ended", handler.killed),
+                ("dropped", handler.dropped),
+                ("unsent", handler.unsent),
+            ];
+            results.map(|(result, count)| ([("handler", name.as_str()), ("result", result)], count))
+        });
         writer.counters(
             "handler_runs",
             "Handler runs by result: done, failed, ended (timed out), dropped (queue full), or unsent \
              (response not sent)",
-            runs.iter().map(|(labels, count)| (&labels[..], *count)),
+            runs,
         )?;
 
-        let waiting: Vec<_> = handlers
-            .iter()
-            .map(|(name, statistics)| ([("handler", name.as_str())], statistics.queued as f64))
-            .collect();
-        writer.gauges(
-            "handler_queue_length",
-            "Events queued for a handler",
-            waiting.iter().map(|(labels, count)| (&labels[..], *count)),
-        )
+        let queued = handlers.iter();
+        let queued = queued.map(|(name, handler)| ([("handler", name.as_str())], handler.queued as f64));
+        writer.gauges("handler_queue_length", "Events queued for a handler", queued)
     }
 
     fn templates(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
-        let templates = &self.statistics.templates;
+        let templates = &self.status.templates;
         if templates.is_empty() {
             return Ok(());
         }
 
-        let mut renders = Vec::new();
-        for (file, statistics) in templates {
-            renders.push((
-                [("file", file.as_str()), ("result", "written")],
-                statistics.written,
-            ));
-            renders.push((
-                [("file", file.as_str()), ("result", "failed")],
-                statistics.failures,
-            ));
-        }
+        let renders = templates.iter().flat_map(|(file, report)| {
+            let results = [("written", report.written), ("failed", report.failures)];
+            results.map(|(result, count)| ([("file", file.as_str()), ("result", result)], count))
+        });
         writer.counters(
             "template_renders",
             "Template updates by result: written, or failed in rendering, check, write or command",
-            renders.iter().map(|(labels, count)| (&labels[..], *count)),
+            renders,
         )?;
 
-        let current: Vec<_> = templates
-            .iter()
-            .map(|(file, statistics)| ([("file", file.as_str())], f64::from(statistics.is_current())))
-            .collect();
+        let templates = templates.iter();
         writer.gauges(
             "template_current",
             "Whether a template's output file is up to date; 0 if it is held back or failing",
-            current.iter().map(|(labels, is)| (&labels[..], *is)),
+            templates.map(|(file, report)| ([("file", file.as_str())], report.is_current())),
         )
     }
 
     fn host_keys(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
-        let Some(problems) = self.statistics.host_key_problems else {
+        let Some(problems) = self.status.host_key_problems else {
             return Ok(());
         };
         writer.gauge(
@@ -429,14 +401,14 @@ impl AgentCollector {
     }
 
     fn snapshot(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
-        let Some(status) = &self.statistics.snapshot else {
+        let Some(status) = &self.status.snapshot else {
             return Ok(());
         };
         let degraded = matches!(status.state, snapshot::State::Degraded { .. });
         writer.gauge(
             "snapshot_degraded",
             "Whether the snapshot is currently not being written",
-            f64::from(u8::from(degraded)),
+            degraded,
         )?;
         writer.counter("snapshot_flushes", "Successful snapshot flushes", status.flushes)?;
         writer.counter(
@@ -462,44 +434,39 @@ impl AgentCollector {
 }
 
 fn reachability(writer: &mut MetricWriter<'_>, state: &Reachability) -> fmt::Result {
-    let paths = ["direct", "gateway", "none"].map(|path| [("path", path)]);
     writer.gauges(
         "reachability",
         "How members reach this host: 1 for the path in use",
-        paths.iter().map(|labels| {
-            (
-                &labels[..],
-                f64::from(u8::from(labels[0].1 == reach::path(state))),
-            )
-        }),
+        ["direct", "gateway", "none"].map(|path| ([("path", path)], path == reach::path(state))),
     )?;
     if let Reach::Relayed { spare, .. } = &state.reach {
         writer.gauge(
             "spare_gateway_ready",
             "Whether a spare gateway is ready for this guest to fail over to",
-            f64::from(u8::from(spare.is_some())),
+            spare.is_some(),
         )?;
     }
     Ok(())
 }
 
-fn network(writer: &mut MetricWriter<'_>, statistics: &Statistics) -> fmt::Result {
-    let counters = &statistics.counters;
-    let traffic = &statistics.totals.traffic;
+fn network(writer: &mut MetricWriter<'_>, status: &Status, totals: &Totals) -> fmt::Result {
+    let node = &status.node;
+    let counters = &node.counters;
+    let traffic = &totals.traffic;
     writer.counters(
         "packets",
         "UDP packets sent and received, including rejected ones",
         [
-            (&[("direction", "in")][..], counters.datagrams_received),
-            (&[("direction", "out")], counters.datagrams_sent),
+            ([("direction", "in")], counters.datagrams_received),
+            ([("direction", "out")], counters.datagrams_sent),
         ],
     )?;
     writer.counters(
         "packet_bytes",
         "Bytes of UDP packets sent and received",
         [
-            (&[("direction", "in")][..], bytes(&traffic.udp_received)),
-            (&[("direction", "out")], bytes(&traffic.udp_sent)),
+            ([("direction", "in")], bytes(&traffic.udp_received)),
+            ([("direction", "out")], bytes(&traffic.udp_sent)),
         ],
     )?;
     writer.counters(
@@ -507,23 +474,18 @@ fn network(writer: &mut MetricWriter<'_>, statistics: &Statistics) -> fmt::Resul
         "Rejected UDP packets: malformed, with the wrong label, or not decryptable with any key",
         [
             (
-                &[("reason", "unreadable")][..],
+                [("reason", "unreadable")],
                 counters.datagrams_refused + counters.datagrams_mislabelled,
             ),
-            (&[("reason", "no_key")], counters.datagrams_undecryptable),
+            ([("reason", "no_key")], counters.datagrams_undecryptable),
         ],
     )?;
 
-    let senders: Vec<_> = statistics
-        .rejected_senders
-        .iter()
-        .map(ToString::to_string)
-        .collect();
-    let senders: Vec<_> = senders.iter().map(|ip| [("address", ip.as_str())]).collect();
+    let senders: Vec<_> = node.rejected_senders.iter().map(ToString::to_string).collect();
     writer.gauges(
         "rejected_sender",
         "Hosts whose packets or streams were rejected in the last ten minutes",
-        senders.iter().map(|labels| (&labels[..], 1.0)),
+        senders.iter().map(|ip| ([("address", ip.as_str())], 1.0)),
     )?;
     writer.counter(
         "packets_unsent",
@@ -531,7 +493,8 @@ fn network(writer: &mut MetricWriter<'_>, statistics: &Statistics) -> fmt::Resul
         counters.datagrams_unsent,
     )?;
 
-    if let Some(guests) = statistics.guests {
+    if status.is_gateway {
+        let guests = node.guests;
         writer.gauge(
             "guests",
             "Guests (hosts behind NAT) that this gateway relays for",
@@ -542,9 +505,9 @@ fn network(writer: &mut MetricWriter<'_>, statistics: &Statistics) -> fmt::Resul
             "Allocated ports on this gateway: advertised by a guest, kept as a spare, or reserved for a \
              departed guest",
             [
-                (&[("use", "active")][..], guests.active as f64),
-                (&[("use", "spare")][..], guests.spare as f64),
-                (&[("use", "departed")][..], guests.departed as f64),
+                ([("use", "active")], guests.active as f64),
+                ([("use", "spare")], guests.spare as f64),
+                ([("use", "departed")], guests.departed as f64),
             ],
         )?;
         writer.counter(
@@ -559,19 +522,19 @@ fn network(writer: &mut MetricWriter<'_>, statistics: &Statistics) -> fmt::Resul
         "TCP streams by direction and outcome",
         [
             (
-                &[("direction", "in"), ("result", "accepted")][..],
+                [("direction", "in"), ("result", "accepted")],
                 counters.streams_accepted,
             ),
             (
-                &[("direction", "in"), ("result", "unreadable")],
+                [("direction", "in"), ("result", "unreadable")],
                 counters.streams_refused,
             ),
             (
-                &[("direction", "in"), ("result", "too_many")],
+                [("direction", "in"), ("result", "too_many")],
                 counters.streams_over_cap,
             ),
             (
-                &[("direction", "out"), ("result", "connected")],
+                [("direction", "out"), ("result", "connected")],
                 traffic.tcp_connected,
             ),
         ],
@@ -585,17 +548,17 @@ fn network(writer: &mut MetricWriter<'_>, statistics: &Statistics) -> fmt::Resul
     writer.counter(
         "messages_rejected",
         "Messages from members that were refused as invalid or over a limit",
-        statistics.stats.refused_messages,
+        node.stats.refused_messages,
     )?;
     writer.counter(
         "events_missed",
         "User events that this agent missed (a lower bound)",
-        statistics.missed_events,
+        node.missed_events,
     )?;
     writer.counter(
         "events_late",
         "User events delivered after one with a higher Lamport time",
-        statistics.late_events,
+        node.late_events,
     )
 }
 
@@ -606,9 +569,9 @@ fn messages(writer: &mut MetricWriter<'_>, totals: &Totals) -> fmt::Result {
         "gossip_messages",
         "Messages that changed this agent's state",
         [
-            (&[("kind", "alive")][..], swim.alive),
-            (&[("kind", "suspect")], swim.suspect),
-            (&[("kind", "dead")], swim.dead),
+            ([("kind", "alive")], swim.alive),
+            ([("kind", "suspect")], swim.suspect),
+            ([("kind", "dead")], swim.dead),
         ],
     )?;
     writer.counter(
@@ -636,10 +599,10 @@ fn messages(writer: &mut MetricWriter<'_>, totals: &Totals) -> fmt::Result {
         "query_responses",
         "Acks and responses received for this node's queries",
         [
-            (&[("result", "ack")][..], serf.acks),
-            (&[("result", "response")], serf.responses),
-            (&[("result", "duplicate_ack")], serf.duplicate_acks),
-            (&[("result", "duplicate_response")], serf.duplicate_responses),
+            ([("result", "ack")], serf.acks),
+            ([("result", "response")], serf.responses),
+            ([("result", "duplicate_ack")], serf.duplicate_acks),
+            ([("result", "duplicate_response")], serf.duplicate_responses),
         ],
     )
 }
@@ -651,10 +614,10 @@ impl Collector for ProcessCollector {
             Unit::Seconds,
             "start_time",
             "Start time of the process, in seconds since the Unix epoch",
-            unix_seconds(self.0.started),
+            unix_seconds(self.started),
         )?;
 
-        let Some((all, resident)) = self.0.memory else {
+        let Some((all, resident)) = self.memory else {
             return Ok(());
         };
         writer.gauge_with_unit(

@@ -4,7 +4,6 @@
 
 mod auth;
 mod body;
-mod clock;
 mod events;
 mod feed;
 mod members;
@@ -14,18 +13,24 @@ mod params;
 mod route;
 mod server;
 mod states;
-mod statistics;
 mod text_format;
+mod totals;
 mod unready_since;
 
 pub use auth::{Auth, is_local};
 pub use server::serve;
-pub use statistics::{Statistics, Totals};
+pub use totals::Totals;
 
 use crate::events::source::MemberSource;
+use crate::status::Status;
+use fyrd_runtime::members::sites::Sites;
 
 /// The functions of the agent that the server needs. `None` means that the agent is shutting down.
 pub trait Backend: MemberSource {
-    /// The statistics of the agent.
-    async fn statistics(&self) -> Option<Statistics>;
+    /// The status of the agent.
+    async fn status(&self) -> Option<Status>;
+    /// The current totals for the metrics.
+    async fn totals(&self) -> Option<Totals>;
+    /// The members by site; also `None` if no tag names the sites.
+    async fn sites(&self) -> Option<Sites>;
 }

@@ -19,11 +19,11 @@ use super::auth::{Auth, Refusal};
 use super::body::Body;
 use super::events::{self, EventSelection};
 use super::feed::{Feed, Position};
-use super::members::{self, Filter, ScrapePort};
+use super::members::{self, Filter, MemberList, ScrapePort};
 use super::params::Params;
-use super::statistics::Statistics;
 use super::{Backend, metrics, page, states, text_format};
 use crate::events::source::View;
+use crate::status::Status;
 use fyrd_core::duration;
 use fyrd_runtime::log_throttle::LogThrottle;
 use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
@@ -52,9 +52,9 @@ pub(super) struct Shared<B> {
 impl<B> Shared<B> {
     /// Admits one more waiting client, until the permit is dropped.
     fn admit_waiting(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        Arc::clone(&self.waiting)
-            .try_acquire_owned()
-            .map_err(|_| too_many_waiting())
+        let reason = "too many clients are already waiting for events; try again later";
+        let permit = Arc::clone(&self.waiting).try_acquire_owned();
+        permit.map_err(|_| Failure(StatusCode::SERVICE_UNAVAILABLE, reason.to_owned()))
     }
 }
 
@@ -65,7 +65,8 @@ const INDEX: &str = "\
 /readyz                    readiness: 200 if this host can take traffic, otherwise 503 with the reason
 /v1/self                   status of this agent
 /v1/members                member list; filter with name=, status=, role=, tag=KEY=VALUE, ready=true or 0.5;
-                           add coordinates with coordinates=true; long-poll with index= and wait=45s
+                           add coordinates with coordinates=true; long-poll with index= and wait=45s;
+                           add members that failed before this agent joined with inherited=true
 /v1/owner                  the member that owns the job named by key=; tag=KEY=VALUE, role=, quorum=half or majority
 /v1/events                 event stream (server-sent events); filter with type=; replay recent events with past=200
 /v1/sd/prometheus          Prometheus scrape targets; set port= or port_tag=; filter as in /v1/members
@@ -119,7 +120,7 @@ pub(super) async fn answer<B: Backend>(
         (header::CONTENT_SECURITY_POLICY, "default-src 'none'"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ] {
-        // The web UI sets its own policy.
+        // The web UI sets its own policy, and tells the agent's errors from a proxy's by this one.
         let header = response.headers_mut().entry(name);
         header.or_insert(HeaderValue::from_static(value));
     }
@@ -188,9 +189,11 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
         "/" if page::is_wanted(request.headers()) => Ok(page::response()),
         "/" => Ok(text_response(INDEX)),
         "/metrics" => {
-            let statistics = statistics(shared).await?;
+            let totals = shared.backend.totals().await.ok_or_else(Failure::shutting_down)?;
+            let sites = shared.backend.sites().await;
             let view = view(shared).await?;
-            let text = metrics::text(statistics, &view.members).map_err(|_| Failure::shutting_down())?;
+            let text = metrics::text(status(shared).await?, totals, sites, &view.members);
+            let text = text.map_err(|_| Failure::shutting_down())?;
             let response = if text_format::is_preferred(request.headers()) {
                 response_with_type(text_format::CONTENT_TYPE, text_format::from_open_metrics(&text))
             } else {
@@ -204,17 +207,20 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
             None => Err(Failure::shutting_down()),
         },
         "/readyz" => ready(request, shared).await,
-        "/v1/self" => {
-            let statistics = statistics(shared).await?;
-            let view = view(shared).await?;
-            Ok(with_warnings_header(
-                json_response(&self_json(&statistics, &view)),
-                &view,
-            ))
-        }
+        "/v1/self" => describe_self(shared).await,
         "/v1/members" => {
             let [name, status, role, tag] = members::FILTERS;
-            let known = [name, status, role, tag, "ready", "coordinates", "index", "wait"];
+            let known = [
+                name,
+                status,
+                role,
+                tag,
+                "ready",
+                "inherited",
+                "coordinates",
+                "index",
+                "wait",
+            ];
             list_members(shared, &params(&known)?).await
         }
         "/v1/owner" => owner_of(shared, &params(&["key", "role", "tag", "quorum"])?).await,
@@ -269,8 +275,8 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
 }
 
 async fn ready<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> Reply {
-    let statistics = statistics(shared).await?;
-    let reasons = statistics.reasons(authenticate(request, &shared.auth.borrow()).is_ok());
+    let status = status(shared).await?;
+    let reasons = status.unready_reasons(authenticate(request, &shared.auth.borrow()).is_ok());
     if reasons.is_empty() {
         return Ok(text_response("ready\n"));
     }
@@ -286,6 +292,7 @@ async fn list_members<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Re
     let filter = Filter::read(params).map_err(Failure::bad_request)?;
     let threshold = members::ready_threshold(params).map_err(Failure::bad_request)?;
     let with_coordinates = params.flag("coordinates").map_err(Failure::bad_request)?;
+    let with_inherited = params.flag("inherited").map_err(Failure::bad_request)?;
     let known = params
         .one("index")
         .map_err(Failure::bad_request)?
@@ -311,8 +318,11 @@ async fn list_members<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Re
     }
 
     // The index is read before the members, so a change in between is reported twice rather than missed.
-    let index = shared.feed.members_end();
+    let index = shared.feed.members_end().to_string();
     let mut view = view(shared).await?;
+    if with_inherited {
+        view.members.extend(shared.backend.inherited_failures().await);
+    }
     let mut members = filter.apply(std::mem::take(&mut view.members));
     if let Some(threshold) = threshold {
         members::keep_ready(&mut members, threshold);
@@ -326,7 +336,7 @@ async fn list_members<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Re
         .ok_or_else(Failure::shutting_down)?;
     let unready = |name: &str| shared.feed.unready_since.since(name);
     let members = members::detailed(&members, &details, unready, with_coordinates);
-    let response = json_response(&json!({"index": index.to_string(), "members": members}));
+    let response = json_response(&MemberList { index, members });
     Ok(with_warnings_header(response, &view))
 }
 
@@ -345,7 +355,6 @@ async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply 
     })?;
     let filter = Filter::read(params).map_err(Failure::bad_request)?;
 
-    let statistics = statistics(shared).await?;
     let mut view = view(shared).await?;
     require_complete_list(&view.owner_warnings)?;
 
@@ -362,7 +371,7 @@ async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply 
         )
     })?;
     Ok(json_response(
-        &json!({"owner": name, "self": *name == *statistics.name}),
+        &json!({"owner": name, "self": *name == *view.local_name}),
     ))
 }
 
@@ -408,53 +417,41 @@ fn position(text: &str) -> Result<Position, Failure> {
     })
 }
 
-fn too_many_waiting() -> Failure {
-    Failure(
-        StatusCode::SERVICE_UNAVAILABLE,
-        "too many clients are already waiting for events; try again later".to_owned(),
-    )
-}
-
-fn self_json(
-    statistics: &Statistics,
-    View {
-        members, warnings, ..
-    }: &View,
-) -> serde_json::Value {
-    let me = members.iter().find(|member| *member.name == *statistics.name);
-    let mut self_json = json!({
+async fn describe_self<B: Backend>(shared: &Shared<B>) -> Reply {
+    let status = status(shared).await?;
+    let view = view(shared).await?;
+    let stats = &status.node.stats;
+    let me = view.members.iter().find(|member| *member.name == *status.name);
+    let mut object = json!({
         "member": me.map(|member| members::json(member)),
         "version": env!("CARGO_PKG_VERSION"),
-        "profile": statistics.profile,
-        "encryption": states::keys(statistics),
-        "encryption_warning": statistics.encryption_warning,
-        "uptime_seconds": statistics.uptime.as_secs(),
-        "members": members.len(),
-        "position": members::position(members, &statistics.name),
-        "health_score": statistics.stats.health_score,
-        "isolated": statistics.stats.isolated,
-        "reachability": states::reachability(statistics),
-        "doubts": warnings,
-        "accused": statistics.stats.accused,
-        "templates": states::templates(statistics),
-        "handlers": states::handlers(statistics),
-        "snapshot": states::snapshot(statistics),
-        "ready": statistics.is_ready(),
-        "checks": states::checks(statistics),
+        "profile": status.profile,
+        "encryption": states::keys(&status),
+        "encryption_warning": status.encryption_warning,
+        "uptime_seconds": status.uptime.as_secs(),
+        "members": view.members.len(),
+        "inherited_failures": shared.backend.inherited_failures().await.len(),
+        "position": members::position(&view.members, &status.name),
+        "health_score": stats.health_score,
+        "isolated": stats.isolated,
+        "reachability": states::reachability(&status),
+        "doubts": view.warnings,
+        "accused": stats.accused,
+        "templates": states::templates(&status),
+        "handlers": states::handlers(&status),
+        "snapshot": states::snapshot(&status),
+        "ready": status.is_ready(),
+        "checks": states::checks(&status),
     });
 
-    if let Some(sites) = states::sites(statistics) {
-        self_json["sites"] = sites;
+    if let Some(sites) = shared.backend.sites().await {
+        object["sites"] = states::sites(&sites);
     }
-    self_json
+    Ok(with_warnings_header(json_response(&object), &view))
 }
 
-async fn statistics<B: Backend>(shared: &Shared<B>) -> Result<Statistics, Failure> {
-    shared
-        .backend
-        .statistics()
-        .await
-        .ok_or_else(Failure::shutting_down)
+async fn status<B: Backend>(shared: &Shared<B>) -> Result<Status, Failure> {
+    shared.backend.status().await.ok_or_else(Failure::shutting_down)
 }
 
 async fn view<B: Backend>(shared: &Shared<B>) -> Result<View, Failure> {

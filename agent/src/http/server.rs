@@ -20,6 +20,8 @@ use super::events::HTTP_WRITE_TIMEOUT;
 use super::feed::Feed;
 use super::route::{self, Shared};
 use crate::listen::{self, Connection, Listener, Slot, Slots};
+use fyrd_core::serf::MemberEventKind;
+use fyrd_runtime::clock;
 use fyrd_runtime::driver::ACCEPT_ERROR_BACKOFF;
 use fyrd_runtime::log_throttle::LogThrottle;
 use fyrd_runtime::panics::supervise;
@@ -47,6 +49,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 /// The answer to a client while all connections are taken.
 const TOO_MANY_CLIENTS_RESPONSE: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\n\
+    Content-Security-Policy: default-src 'none'\r\n\
     Content-Length: 49\r\nRetry-After: 5\r\nConnection: close\r\n\r\n\
     too many clients are connected; try again later.\n";
 
@@ -54,6 +57,10 @@ const TOO_MANY_CLIENTS_RESPONSE: &[u8] =
 pub async fn serve<B: Backend>(listener: Listener, backend: B, auth: watch::Sender<Auth>) {
     let feed = Rc::new(Feed::new());
     if let Some(events) = backend.events().await {
+        // The feed has missed the joins so far, and must not take a later update for the start of a drain.
+        let members = backend.view(None).await.unwrap_or_default().members;
+        feed.unready_since
+            .record(MemberEventKind::Join, &members, clock::now());
         spawn_local(supervise("the HTTP event feed", Rc::clone(&feed).run(events)));
     }
 

@@ -2,32 +2,32 @@
 
 use serde_json::{Value, json};
 
-use super::clock;
-use super::statistics::Statistics;
 use crate::events::handlers::by_label;
+use crate::status::{Status, format_timestamp};
 use fyrd_core::node::{Reach, Relay};
+use fyrd_runtime::driver::KEY_USAGE_LIMIT;
 use fyrd_runtime::members::reach;
-use fyrd_runtime::members::sites::{count_ready, milliseconds};
+use fyrd_runtime::members::sites::{Sites, count_ready, milliseconds};
 use fyrd_runtime::snapshot::State;
 
 /// Each check with its last result.
-pub(super) fn checks(statistics: &Statistics) -> Value {
-    let checks = statistics.checks.iter().map(|check| {
+pub(super) fn checks(status: &Status) -> Value {
+    let checks = status.checks.iter().map(|check| {
         let mut object = json!(check);
-        object["since"] = clock::format_seconds(check.since).into();
+        object["since"] = format_timestamp(check.since).into();
         object
     });
     checks.collect()
 }
 
 /// How members reach this host, and on a gateway its guests.
-pub(super) fn reachability(statistics: &Statistics) -> Value {
-    let state = &statistics.reachability;
+pub(super) fn reachability(status: &Status) -> Value {
+    let state = &status.node.reachability;
     let mut object = json!({
         "path": reach::path(state),
         "text": reach::describe(state, fyrd_runtime::clock::now()),
         "addr": state.address.to_string(),
-        "checked": state.confirmed.map(clock::format_seconds),
+        "checked": state.confirmed.map(format_timestamp),
     });
     let relay = |relay: &Relay| json!({ "name": relay.name.as_deref(), "addr": relay.address.to_string(), "tunnelled": relay.is_tunnelled });
 
@@ -46,7 +46,8 @@ pub(super) fn reachability(statistics: &Statistics) -> Value {
         _ => {}
     }
 
-    if let Some(guests) = statistics.guests {
+    if status.is_gateway {
+        let guests = status.node.guests;
         object["guests"] =
             json!({ "active": guests.active, "spare": guests.spare, "departed": guests.departed });
     }
@@ -54,12 +55,12 @@ pub(super) fn reachability(statistics: &Statistics) -> Value {
 }
 
 /// Each template with its output file, and the reason if the file is out of date.
-pub(super) fn templates(statistics: &Statistics) -> Value {
-    let templates = statistics.templates.iter().map(|(file, template)| {
+pub(super) fn templates(status: &Status) -> Value {
+    let templates = status.templates.iter().map(|(file, template)| {
         json!({
             "name": file,
             "state": template.state(),
-            "since": template.since.map(clock::format_seconds),
+            "since": template.since.map(format_timestamp),
             "reason": template.reason,
             "written": template.written,
             "failures": template.failures,
@@ -69,13 +70,13 @@ pub(super) fn templates(statistics: &Statistics) -> Value {
 }
 
 /// Each event handler, under its label in metrics.
-pub(super) fn handlers(statistics: &Statistics) -> Value {
-    let handlers = by_label(&statistics.handlers).into_iter();
+pub(super) fn handlers(status: &Status) -> Value {
+    let handlers = by_label(&status.handlers).into_iter();
     let handlers = handlers.map(|(name, handler)| {
         json!({
             "name": name,
             "state": if handler.failing_since.is_some() { "failing" } else { "working" },
-            "since": handler.failing_since.map(clock::format_seconds),
+            "since": handler.failing_since.map(format_timestamp),
             "queued": handler.queued,
             "done": handler.succeeded,
             "failed": handler.failed,
@@ -86,9 +87,8 @@ pub(super) fn handlers(statistics: &Statistics) -> Value {
     handlers.collect()
 }
 
-/// The sites, if a tag names them.
-pub(super) fn sites(statistics: &Statistics) -> Option<Value> {
-    let sites = statistics.sites.as_ref()?;
+/// The sites.
+pub(super) fn sites(sites: &Sites) -> Value {
     let list = sites.list.iter().map(|site| {
         json!({
             "name": site.name,
@@ -96,46 +96,47 @@ pub(super) fn sites(statistics: &Statistics) -> Option<Value> {
             "members": site.members.len(),
             "ready": count_ready(site),
             "rtt": site.round_trip.map(milliseconds),
-            "silent_since": site.silent_since.map(clock::format_seconds),
+            "silent_since": site.silent_since.map(format_timestamp),
         })
     });
     let list: Value = list.collect();
 
     let misplaced: Vec<&str> = sites.misplaced.iter().map(|name| &**name).collect();
-    let dead_links = sites.dead_links.iter().map(
-        |link| json!({"site": link.site, "relay": &*link.relay, "since": clock::format_seconds(link.since)}),
-    );
+    let dead_links = sites
+        .dead_links
+        .iter()
+        .map(|link| json!({"site": link.site, "relay": &*link.relay, "since": format_timestamp(link.since)}));
     let dead_links: Value = dead_links.collect();
-    Some(json!({"tag": sites.tag, "list": list, "misplaced": misplaced, "dead_links": dead_links}))
+    json!({"tag": sites.tag, "list": list, "misplaced": misplaced, "dead_links": dead_links})
 }
 
 /// The snapshot, if there is one.
-pub(super) fn snapshot(statistics: &Statistics) -> Value {
-    let Some(status) = &statistics.snapshot else {
+pub(super) fn snapshot(status: &Status) -> Value {
+    let Some(snapshot) = &status.snapshot else {
         return Value::Null;
     };
-    let (state, since, reason) = match &status.state {
+    let (state, since, reason) = match &snapshot.state {
         State::Recording => ("recording", None, None),
         State::Degraded { since, reason } => ("degraded", Some(*since), Some(reason)),
     };
     json!({
         "state": state,
-        "since": since.map(clock::format_seconds),
+        "since": since.map(format_timestamp),
         "reason": reason,
-        "bytes": status.bytes,
-        "failures": status.failures,
-        "last_flush": status.last_flush.map(clock::format_seconds),
+        "bytes": snapshot.bytes,
+        "failures": snapshot.failures,
+        "last_flush": snapshot.last_flush.map(format_timestamp),
     })
 }
 
 /// The keys, if packets are encrypted.
-pub(super) fn keys(statistics: &Statistics) -> Value {
-    let Some(keys) = &statistics.keys else {
+pub(super) fn keys(status: &Status) -> Value {
+    let Some(keys) = status.node.enforced_keys() else {
         return Value::Null;
     };
     let state = if keys.count > 1 {
         "rotating"
-    } else if statistics.key_is_worn {
+    } else if status.node.cluster_key_usage >= KEY_USAGE_LIMIT {
         "worn"
     } else {
         "current"

@@ -195,6 +195,8 @@ pub struct SiteReport {
 pub struct MemberReport {
     /// The number of seconds since the member joined, left or failed.
     pub age: u64,
+    /// The milliseconds that `age` omits.
+    pub age_millis: u32,
     /// True if the member answered. A Serf agent also answers, but reports none of the following facts.
     pub answered: bool,
     /// The commit from which the member's binary was built; empty if it is unknown.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::events::source::{self, MemberDetails};
+use crate::go::printable::may_break_line;
 use fyrd_core::serf::{Member, coordinate};
 
 /// The data for a template.
@@ -67,13 +68,13 @@ impl View {
         View::new(members.collect(), Some(seen.local_name.clone()))
     }
 
-    /// A view of these members. Control characters in names and tags become spaces, so that no member can add
-    /// a line to a file.
+    /// A view of these members. Control characters and line separators in names and tags become spaces, so that no
+    /// member can add a line to a file.
     pub fn new(mut members: Vec<Entry>, node: Option<String>) -> View {
         for member in &mut members {
             blank_controls(&mut member.name);
             member.tags.values_mut().for_each(blank_controls);
-            if member.tags.keys().any(|key| key.contains(char::is_control)) {
+            if member.tags.keys().any(|key| key.contains(may_break_line)) {
                 let blank = |(mut key, value)| {
                     blank_controls(&mut key);
                     (key, value)
@@ -100,7 +101,7 @@ impl View {
 }
 
 fn blank_controls(text: &mut String) {
-    if text.contains(char::is_control) {
-        *text = text.replace(char::is_control, " ");
+    if text.contains(may_break_line) {
+        *text = text.replace(may_break_line, " ");
     }
 }

@@ -81,8 +81,7 @@ impl Node {
         self.serf.status_of(name)
     }
 
-    /// When a member joined, to the second, if it is live; otherwise when it failed or left. `None` if it is
-    /// unknown.
+    /// When a member joined, if it is live; otherwise when it failed or left. `None` if it is unknown.
     pub fn since(&self, name: &str) -> Option<Time> {
         self.serf.status_since(name)
     }
@@ -313,6 +312,12 @@ impl Node {
     #[doc(hidden)]
     pub fn snapshot_keeps_old_key(&self) -> bool {
         self.serf.snapshot_keeps_old_key()
+    }
+
+    /// Returns true if there is a snapshot, and it lacks part of this node's current state.
+    #[doc(hidden)]
+    pub fn has_unstored_state(&self) -> bool {
+        self.output_hold.has_unstored_state()
     }
 
     /// The current incarnation and Lamport clocks.

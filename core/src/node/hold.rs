@@ -268,12 +268,17 @@ impl OutputHold {
         }
     }
 
+    /// True if there is a store, and it lacks part of the node's current state.
+    pub fn has_unstored_state(&self) -> bool {
+        self.has_store && self.next_commit() > self.last_stored_commit
+    }
+
     /// Completes `command` once the node's current state has been stored. If it already is, or the store is
     /// missing, slow or failing, the command completes at once.
     pub fn complete_when_stored(&mut self, command: CommandId) {
         let required_commit = self.next_commit();
         self.deferred.commit_now(self.now);
-        if !self.has_store || self.disk != DiskState::Healthy || required_commit <= self.last_stored_commit {
+        if !self.has_unstored_state() || self.disk != DiskState::Healthy {
             self.released.push_back(done_answer(command));
             return;
         }

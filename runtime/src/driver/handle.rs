@@ -1,13 +1,13 @@
 //! [`Handle`], through which the rest of the agent uses the driver, from any task or thread.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use fyrd_keys::{Cipher, Fingerprint, HostId, Key, Keyring};
+use fyrd_keys::{HostId, Key, Keyring};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tracing::debug;
@@ -16,12 +16,14 @@ use super::callers::{self, PingResultSender, QueryReplies, QueryReplySender};
 use super::counters::{DriverCounters, NetworkStats, Traffic};
 use super::key_events::{KEY_UPDATE_QUEUE_LEN, KeyUpdate};
 use super::keyring::{KeyRequest, KeyStore, LocalKeysResult};
+use super::status::{KeySummary, NodeStatus};
 use super::{Node, OwnAddress};
+use crate::build::COMMIT;
 use crate::members::list_trust::{ListTrust, PeerSearch};
 use crate::members::probe_timing::ProbeTiming;
 use crate::members::report::Report;
 use crate::queue;
-use fyrd_core::endpoint::{KeyProbeReport, PingError, PingReport, PingTarget};
+use fyrd_core::endpoint::{Endpoint, KeyProbeReport, PingError, PingReport, PingTarget};
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::node::Input;
 use fyrd_core::rotation::Change;
@@ -65,43 +67,17 @@ pub(super) enum Request {
     Query(Command, oneshot::Sender<Answer>, QueryReplySender),
     JoinAfterLockout(SocketAddr, oneshot::Sender<Answer>),
     DeclineQuery(QueryKey, NoAnswer, bool),
-    Read(Box<dyn FnOnce(&Node) + Send>),
+    Read(Box<dyn FnOnce(&Endpoint) + Send>),
     Subscribe(queue::Sender<Arc<Event>>),
     SubscribeNameLookups(mpsc::Sender<Vec<Arc<str>>>),
     SubscribeKeyUpdates(mpsc::Sender<KeyUpdate>),
     HostKeyInput(host_keys::Input),
     NodeInput(Input),
-    KeySummary(oneshot::Sender<Option<KeySummary>>),
     SetEncryptionStep(EncryptionStep),
-    KeyringUnlessReplacingKey(oneshot::Sender<Option<Keyring>>),
     KeyManagement(KeyRequest),
     Ping(PingTarget, PingResultSender),
     TakeMeasures(oneshot::Sender<(SwimMeasures, SerfMeasures)>),
     Stop,
-}
-
-/// A summary of the keyring, without secrets.
-#[derive(Clone, Copy, Debug)]
-pub struct KeySummary {
-    /// The number of keys.
-    pub count: usize,
-    /// The primary key's fingerprint.
-    pub fingerprint: Fingerprint,
-    /// The primary key's cipher.
-    pub cipher: Cipher,
-    /// The current step of enabling encryption on a running cluster; `Done` if plaintext is rejected.
-    pub step: EncryptionStep,
-}
-
-impl KeySummary {
-    pub(super) fn of(keyring: &Keyring, step: EncryptionStep) -> KeySummary {
-        KeySummary {
-            step,
-            count: keyring.len(),
-            fingerprint: keyring.primary().fingerprint(),
-            cipher: keyring.primary().cipher(),
-        }
-    }
 }
 
 /// A handle to a running driver. Clones belong to the same driver.
@@ -109,7 +85,7 @@ impl KeySummary {
 pub struct Handle {
     pub(super) requests: mpsc::Sender<Request>,
     events: mpsc::Sender<QueuedUserEvent>,
-    stats: Arc<NetworkStats>,
+    pub(super) stats: Arc<NetworkStats>,
     key_store: KeyStore,
     address: watch::Receiver<OwnAddress>,
     peer_search: Arc<PeerSearch>,
@@ -216,15 +192,22 @@ impl Handle {
         &self,
         read: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
+        self.read_endpoint(|endpoint| read(endpoint.node())).await
+    }
+
+    async fn read_endpoint<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Endpoint) -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
         let (found, seen) = oneshot::channel();
         let caller = thread::current().id();
-        let read = Box::new(move |node: &Node| {
+        let read = Box::new(move |endpoint: &Endpoint| {
             // A panic belongs to the task that has asked, which may serve only one request. A caller on another
             // thread is the program that embeds the agent, and must never get one.
             let result = if thread::current().id() == caller {
-                catch_unwind(AssertUnwindSafe(|| read(node)))
+                catch_unwind(AssertUnwindSafe(|| read(endpoint)))
             } else {
-                Ok(read(node))
+                Ok(read(endpoint))
             };
             // An error means that the caller has given up.
             let _ = found.send(result);
@@ -243,14 +226,17 @@ impl Handle {
         self.read(move |node| (search.list_trust(node), read(node))).await
     }
 
+    /// The status of the node, its keys and its network traffic.
+    pub async fn status(&self) -> Result<NodeStatus, Stopped> {
+        let search = Arc::clone(&self.peer_search);
+        let network = Arc::clone(&self.stats);
+        self.read_endpoint(move |endpoint| NodeStatus::of(endpoint, &search, &network))
+            .await
+    }
+
     /// The state that tracks whether the node has reached another member since the start.
     pub fn peer_search(&self) -> &Arc<PeerSearch> {
         &self.peer_search
-    }
-
-    /// True if the directory of the keyring file is read-only, or its disk is full.
-    pub(crate) async fn cannot_save_keyring(&self) -> bool {
-        self.key_store.cannot_save_file().await
     }
 
     /// Responds to a member's query for this agent's status report. A failure is only logged.
@@ -266,14 +252,20 @@ impl Handle {
         let encryption = installed.map(|keys| (keys.step, keys.fingerprint));
         let is_enforced = matches!(encryption, Some((EncryptionStep::Done, _)));
         let host = if is_enforced { host } else { None };
-        let cannot_save = host.is_some() && self.cannot_save_keyring().await;
+        let cannot_save = host.is_some() && self.key_store.cannot_save_file().await;
 
         let read = move |node: &Node| {
             let report = Report {
+                commit: COMMIT,
+                config,
+                health: node.stats().health_score,
+                uptime,
+                coordinate: node.coordinate(node.local_name()),
+                keys: keys.at_restart,
                 newest_key: keys.newest_key,
                 cannot_save,
                 encryption,
-                ..Report::of(node, config, uptime, keys.at_restart, host)
+                host,
             };
             (report, ProbeTiming::of(node.profile()))
         };
@@ -347,17 +339,14 @@ impl Handle {
 
     /// Like [`Handle::keys`], but also while encryption is being turned on.
     pub async fn installed_keys(&self) -> Result<Option<KeySummary>, Stopped> {
-        let (summary, response) = oneshot::channel();
-        self.send(Request::KeySummary(summary)).await?;
-        self.wait_for_response(response).await
+        self.read_endpoint(KeySummary::of).await
     }
 
     /// A copy of the keyring; `None` without encryption, and while a key replacement is holding a key back
     /// (hiding it from other members).
     pub(crate) async fn keyring_unless_replacing_key(&self) -> Result<Option<Keyring>, Stopped> {
-        let (asker, response) = oneshot::channel();
-        self.send(Request::KeyringUnlessReplacingKey(asker)).await?;
-        self.wait_for_response(response).await
+        self.read_endpoint(|endpoint| endpoint.keyring().filter(|ring| !ring.holds_back()).cloned())
+            .await
     }
 
     /// The store that saves this agent's keyring.
@@ -408,23 +397,6 @@ impl Handle {
     /// The driver's counters. They can also be read after the driver has ended.
     pub fn counters(&self) -> DriverCounters {
         self.stats.counters.read()
-    }
-
-    /// The hosts from which this agent has rejected packets or streams in the last ten minutes, at most eight of them.
-    pub fn rejected_senders(&self) -> Vec<IpAddr> {
-        self.stats.rejected_senders()
-    }
-
-    /// The number of packets that this agent has encrypted with the primary key since its start; 0 without
-    /// encryption.
-    pub fn local_key_usage(&self) -> u64 {
-        self.stats.local_key_usage.load(Relaxed)
-    }
-
-    /// The estimated number of packets that the whole cluster has encrypted with the primary key since this
-    /// agent started.
-    pub fn cluster_key_usage(&self) -> u64 {
-        self.stats.cluster_key_usage.load(Relaxed)
     }
 
     /// Returns and resets the statistics of the node and the network. Because of the reset, there must be
@@ -484,7 +456,7 @@ mod tests {
         // The driver stops after the request has reserved its slot in the channel, but before it is sent.
         let permit = handle.requests.reserve().await.unwrap();
         drop(requests);
-        permit.send(Request::KeySummary(answer));
+        permit.send(Request::TakeMeasures(answer));
 
         let answer = timeout(Duration::from_secs(20), handle.wait_for_response(answered)).await;
         assert_eq!(answer.expect("no endless wait").err(), Some(Stopped));

@@ -266,7 +266,7 @@ const NO_STORAGE_ERROR: &str = "-here requires a snapshot or a keyring file, and
     has missed a rotation, pipe the key to 'fyrd keys recover'. To replace a stolen key, configure the new key and \
     restart the agent";
 
-fn describe_keys(ring: Option<&Keyring>) -> LocalKeysResult {
+pub(super) fn describe_keys(ring: Option<&Keyring>) -> LocalKeysResult {
     let ring =
         ring.ok_or("Encryption is not enabled on this agent: start it with a key or a keyring file")?;
     let own = |key: &Key| LocalKey {

@@ -37,6 +37,7 @@ mod outputs;
 mod ports;
 mod sockets;
 mod source;
+mod status;
 mod stream_limits;
 mod streams;
 mod system;
@@ -72,7 +73,7 @@ pub use config::DriverConfig;
 pub use counters::{DriverCounters, KEY_USAGE_LIMIT, ROTATE_KEY_ADVICE, Traffic};
 pub use first_address::{AddressError, AddressSettings, MissingAddressPolicy};
 pub use fyrd_core::node::Node;
-pub use handle::{CommandError, Handle, KeySummary, Stopped};
+pub use handle::{CommandError, Handle, Stopped};
 pub use interfaces::OwnAddress;
 pub use key_events::KeyUpdate;
 pub use keyring::{KeyStore, KeyStoreStatus, LocalKey, LocalKeysResult, RotationUpdate};
@@ -80,6 +81,7 @@ pub use lead::RotationHandle;
 pub use sockets::{BindError, LISTEN_BACKLOG, LinkScope, Sockets};
 pub use sockets::{forbids_ipv4_fallback, is_per_datagram_error, missing_address_advice};
 pub use source::SourceAddresses;
+pub use status::{KeySummary, NodeStatus};
 pub use stream_limits::STREAMS_MAX;
 pub use streams::{ACCEPT_ERROR_BACKOFF, DIALS_MAX};
 pub use system::unix_time;
@@ -498,7 +500,7 @@ impl Driver {
                 self.endpoint.decline_query(clock::now(), query, reason, is_final);
                 self.execute_pending_outputs();
             }
-            Request::Read(read) => read(self.endpoint.node()),
+            Request::Read(read) => read(&self.endpoint),
             Request::Subscribe(subscriber) => self.event_subscribers.push(subscriber),
             Request::SubscribeNameLookups(resolver) => self.name_resolver = Some(resolver),
             Request::SubscribeKeyUpdates(sender) => self.key_subscriber = KeySubscriber::new(sender),
@@ -507,16 +509,7 @@ impl Driver {
                 self.execute_pending_outputs();
             }
             Request::NodeInput(input) => self.handle_node_input(input),
-            Request::KeySummary(reply) => {
-                let ring = self.endpoint.installed_keyring();
-                let step = self.endpoint.encryption_step();
-                let _ = reply.send(ring.map(|ring| KeySummary::of(ring, step)));
-            }
             Request::SetEncryptionStep(step) => self.set_encryption_step(step),
-            Request::KeyringUnlessReplacingKey(reply) => {
-                let ring = self.endpoint.keyring().filter(|ring| !ring.holds_back());
-                let _ = reply.send(ring.cloned());
-            }
             Request::KeyManagement(request) => self.handle_key_request(request),
             Request::Ping(target, caller) => {
                 self.pending_calls

@@ -78,7 +78,7 @@ impl Rotation {
         timeout: Duration,
     ) -> Result<Rotation, Problem> {
         // The leader must persist its revocations, because it keeps sending them to hosts that are offline.
-        if driver.cannot_save_keyring().await {
+        if driver.key_store().cannot_save_file().await {
             return Err(
                 "this agent's disk is full or read-only. Nothing was changed; run the command on another \
                  host"

@@ -7,11 +7,8 @@ use std::fmt;
 use std::time::Duration;
 
 use fyrd_core::envelope::EncryptionStep;
-use fyrd_core::node::Node;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_keys::{Fingerprint, HostId};
-
-use crate::build::COMMIT;
 
 /// A member's status report. It is sent as space-separated `KEY=VALUE` fields. Later versions may add fields.
 #[derive(Clone, Copy, Debug)]
@@ -37,30 +34,6 @@ pub struct Report {
     pub encryption: Option<(EncryptionStep, Fingerprint)>,
     /// The public key of the member's host, if it has one.
     pub host: Option<HostId>,
-}
-
-impl Report {
-    /// The report of this node.
-    pub fn of(
-        node: &Node,
-        config: Option<u32>,
-        uptime: Duration,
-        keys: KeysAtRestart,
-        host: Option<HostId>,
-    ) -> Report {
-        Report {
-            commit: COMMIT,
-            config,
-            health: node.stats().health_score,
-            uptime,
-            coordinate: node.coordinate(node.local_name()),
-            keys,
-            newest_key: None,
-            cannot_save: false,
-            encryption: None,
-            host,
-        }
-    }
 }
 
 /// Whether a member's next start has the keys that it uses now, or why not.
@@ -119,7 +92,8 @@ impl fmt::Display for Report {
         let version = env!("CARGO_PKG_VERSION");
         let health = self.health;
         let uptime = self.uptime.as_secs();
-        write!(f, "version={version} health={health} uptime={uptime}")?;
+        let millis = self.uptime.subsec_millis();
+        write!(f, "version={version} health={health} uptime={uptime} ms={millis}")?;
         if let Some(config) = self.config {
             write!(f, " config={config:08x}")?;
         }

@@ -216,3 +216,16 @@ fn a_minority_that_returns_from_a_power_cut_counts_the_hosts_that_are_still_down
         "{rotation:?}"
     );
 }
+
+#[test]
+fn a_members_name_adds_no_line_to_the_output_of_owner_and_force_leave() {
+    const ESCAPED: &str = "b\\nc\\u2028d\n";
+    let a = builder("a").start();
+    let mut odd = builder("b\nc\u{2028}d").arg("-tag=role=odd").join(&a).start();
+    wait_all_alive(&[&a, &odd]);
+    assert_eq!(a.cli(&["owner", "-tag=role=odd", "backup"]).success(), ESCAPED);
+
+    odd.kill();
+    wait_for_statuses(&[&a], &[("a", "alive"), (odd.name(), "failed")]);
+    assert_eq!(a.cli(&["force-leave", "-failed-for=0s"]).stdout, ESCAPED);
+}

@@ -1,5 +1,6 @@
 //! Commands for managing many hosts: `members -long`, and `wait` for rolling updates.
 
+use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
@@ -81,6 +82,26 @@ fn members_long_shows_each_live_members_version_uptime_health_and_config() {
 }
 
 #[test]
+fn the_config_fingerprint_covers_the_values_in_profile_files() {
+    for key in ["profile", "site_profile"] {
+        let config = |file: &str, values: &str| {
+            let agent = AgentBuilder::new(Kind::Fyrd, "a")
+                .with_file(file, &format!("base = 'lan'\n{values}\n"))
+                .with_file("c.json", &format!(r#"{{"{key}": "{file}", "site_tag": "dc"}}"#))
+                .arg("-config-file=c.json")
+                .start();
+            members_long(&agent)[0]["config"]
+                .as_str()
+                .expect("a fingerprint")
+                .to_owned()
+        };
+        let first = config("a.toml", "suspicion_mult = 7");
+        assert_ne!(first, config("a.toml", "suspicion_mult = 8"), "{key}");
+        assert_eq!(first, config("b.toml", "suspicion_mult=7 # the same"), "{key}");
+    }
+}
+
+#[test]
 fn members_long_shows_a_question_mark_for_an_unresponsive_member() {
     let a = builder("a").arg("-profile=lan").start();
     let b = builder("b").arg("-profile=lan").join(&a).start();
@@ -142,6 +163,64 @@ fn wait_since_ignores_an_older_status() {
         wait(&a, &["-name=b", &since, "-timeout=30s"]).success(),
         "b is alive\n"
     );
+}
+
+/// Waits until the system clock is within these milliseconds of a second, and returns that second.
+fn second_at(millis: Range<u32>) -> u64 {
+    let mut now = Duration::ZERO;
+    until("the clock is there", || {
+        now = SystemTime::UNIX_EPOCH.elapsed().unwrap();
+        millis.contains(&now.subsec_millis())
+    });
+    now.as_secs()
+}
+
+fn check_since_is_exact(kind: Kind) {
+    let a = builder("a").start();
+    let join = |name: &str| {
+        let member = AgentBuilder::new(kind, name)
+            .arg("-profile=local")
+            .join(&a)
+            .start();
+        until("it has joined", || {
+            a.statuses().is_ok_and(|seen| seen.contains_key(name))
+        });
+        member
+    };
+
+    second_at(400..600);
+    let _before = join("before");
+    let joined_at = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    until("the second is over", || {
+        SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() > joined_at
+    });
+    let early = wait(
+        &a,
+        &[
+            "-name=before",
+            &format!("-since={}", joined_at + 1),
+            "-timeout=1ms",
+        ],
+    );
+    assert!(
+        early.stdout.contains("unchanged since before -since"),
+        "{early:?}"
+    );
+
+    let since = format!("-since={}", second_at(0..200));
+    let _after = join("after");
+    wait(&a, &["-name=after", &since, "-timeout=1ms"]).success();
+}
+
+#[test]
+fn wait_since_tells_fractions_of_a_second_apart() {
+    check_since_is_exact(Kind::Fyrd);
+}
+
+#[test]
+#[ignore = "tools"]
+fn wait_since_tells_fractions_of_a_second_apart_for_serf_members() {
+    check_since_is_exact(Kind::Serf);
 }
 
 /// The snapshot records when the other members joined, but not what they did while the agent was down.

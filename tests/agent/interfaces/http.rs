@@ -4,7 +4,7 @@ use std::io::Read;
 use std::time::{Duration, Instant};
 
 use crate::support::http::{Events, FLAG, connect, get, request, send};
-use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, wait_all_alive};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, until, wait_all_alive};
 
 fn web(name: &str) -> AgentBuilder {
     AgentBuilder::new(Kind::Fyrd, name).args(["-tag=role=web", "-tag=http=8081"])
@@ -220,6 +220,69 @@ fn members_include_readiness_rtt_and_coordinates() {
         (wrong.status, wrong.body.contains("must be true or false")),
         (400, true)
     );
+}
+
+#[test]
+fn a_drain_from_before_the_agents_restart_has_no_time() {
+    let mut agent = web("shown").args([FLAG, "-tag=drain=repair"]).start();
+    let other = web("other").join(&agent).start();
+    let member = |agent: &Agent, name: &str| {
+        get(agent, &format!("/v1/members?name={name}")).json()["members"][0].clone()
+    };
+    wait_all_alive(&[&agent, &other]);
+    other.cli(&["drain"]).success();
+    until("the drain has a time", || {
+        let other = member(&agent, "other");
+        other["ready"] == false && other["since"].is_string()
+    });
+
+    agent.kill();
+    agent.restart();
+    agent.cli(&["join", &other.address()]).success();
+    for host in [&other, &agent] {
+        // A later update is not the start of the drain either.
+        host.cli(&["tags", "-set", "rack=7"]).success();
+        until("the tag has arrived", || {
+            member(&agent, host.name())["tags"]["rack"] == "7"
+        });
+        let drained = member(&agent, host.name());
+        assert!(
+            drained["ready"] == false && drained["since"].is_null(),
+            "{drained}"
+        );
+    }
+
+    other.cli(&["tags", "-delete", "drain"]).success();
+    until("it has its join time again", || {
+        member(&agent, "other")["since"].is_string()
+    });
+}
+
+#[test]
+fn members_that_failed_before_the_join_are_listed_on_request() {
+    let builder = |name| web(name).key(Some(KEY_32)).args(["-profile=local", FLAG]);
+    let old = builder("old").start();
+    let mut dead = builder("dead").join(&old).start();
+    wait_all_alive(&[&old, &dead]);
+    dead.kill();
+    until("it has failed", || {
+        old.cli(&["members", "-status=failed"]).stdout.contains("dead")
+    });
+
+    let new = builder("new").join(&old).start();
+    until("the failure is inherited", || {
+        get(&new, "/v1/self").json()["inherited_failures"] == 1
+    });
+    let names = |query: &str| {
+        let list = get(&new, &format!("/v1/members?{query}")).json();
+        let members = list["members"].as_array().expect("members").iter();
+        Vec::from_iter(members.map(|member| member["name"].as_str().expect("a name"))).join(" ")
+    };
+    assert_eq!(names(""), "new old");
+    assert_eq!(names("inherited=true"), "dead new old");
+    assert_eq!(names("inherited=true&ready=true"), "new old");
+    let failed = get(&new, "/v1/members?inherited=true&status=failed").json();
+    assert!(failed["members"][0]["since"].is_string(), "{failed}");
 }
 
 #[test]

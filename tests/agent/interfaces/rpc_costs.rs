@@ -173,3 +173,24 @@ fn a_query_whose_filter_folds_wide_classes_is_refused_at_once() {
     assert!(refused.stdout.contains("too expensive"), "{refused:?}");
     assert!(cpu_time(&agent) - before < CPU_TIME_MAX);
 }
+
+/// The agent sends the answers to `stats` in batches.
+#[test]
+fn pipelined_stats_are_answered_in_order_even_if_the_next_request_is_incomplete() {
+    let agent = start_agent();
+    let mut client = RawClient::connect(&agent);
+    let command = |seq: u8| if seq.is_multiple_of(9) { "members" } else { "stats" };
+    let mut requests = Vec::from_iter((2..30).flat_map(|seq| request(command(seq), seq)));
+    requests.extend(&request("stats", 30)[..4]);
+    client.send(&requests);
+
+    for seq in 2..30 {
+        let header: Value = rmp_serde::from_slice(&client.read_object()).expect("a header");
+        assert_eq!(header, json!({ "Error": "", "Seq": seq }));
+        let body = client.read_object();
+        if command(seq) == "stats" {
+            let stats: Value = rmp_serde::from_slice(&body).expect("statistics");
+            assert_eq!(stats["agent"]["name"], "n1");
+        }
+    }
+}

@@ -406,3 +406,15 @@ fn render_takes_members_from_a_snapshot() {
         "{both:?}"
     );
 }
+
+#[test]
+fn unicode_line_separators_in_names_and_tags_become_spaces() {
+    let source = "{% for m in alive %}{{ m.name }}{% for key, value in m.tags.items() %}|{{ key }}={{ value }}\
+                  {% endfor %}{% endfor %}";
+    let agent = AgentBuilder::new(Kind::Fyrd, "a\u{2028}b")
+        .with_file("list.j2", source)
+        .args(["-template=list.j2:list", "-tag=c\u{2029}d=\u{e4}\u{2028}f"])
+        .start();
+    until("the file is written", || !agent.read("list").is_empty());
+    assert_eq!(agent.read("list"), "a b|c d=\u{e4} f");
+}

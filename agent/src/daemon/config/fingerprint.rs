@@ -4,6 +4,8 @@
 //! Options with their default value are ignored too, so that different versions of Fyrd agree.
 
 use crate::daemon::config::options::{Entry, OptionKind, Options, TABLE};
+use fyrd_core::node::SiteSettings;
+use fyrd_core::swim::profile::Profile;
 
 /// Options that contain names and addresses of hosts.
 const HOST_SPECIFIC_KEYS: [&str; 17] = [
@@ -27,8 +29,19 @@ const HOST_SPECIFIC_KEYS: [&str; 17] = [
 ];
 
 /// Hashes the options. The fingerprint is short, because people compare it and it must not reveal the values.
-pub fn compute(options: &Options) -> u32 {
+///
+/// A profile file counts by the values that the node runs with, which are in `profile` and `site`, instead of its path.
+pub fn compute(options: &Options, profile: &Profile, site: Option<&SiteSettings>) -> u32 {
     let mut options = options.clone();
+    if Profile::builtin(&options.profile).is_none() {
+        options.profile = differences_from_lan(profile);
+    }
+    if let Some(pace) = site.map(SiteSettings::pace)
+        && Profile::builtin(&options.site_profile).is_none()
+    {
+        options.site_profile = format!("{:?}", (pace.interval, pace.timeout, pace.suspicion_mult));
+    }
+
     let mut defaults = Options::defaults().unwrap_or_default();
     let mut hasher = crc32fast::Hasher::new();
     let counted = TABLE
@@ -45,6 +58,21 @@ pub fn compute(options: &Options) -> u32 {
         }
     }
     hasher.finalize()
+}
+
+/// The values in which a profile differs from `lan`. Thus a key that a later version adds changes no fingerprint.
+fn differences_from_lan(profile: &Profile) -> String {
+    let lan = Profile::builtin("lan").map(|lan| Profile {
+        name: profile.name.clone(),
+        ..lan
+    });
+    let lan = lan.map(|lan| format!("{lan:#?}")).unwrap_or_default();
+    let own = format!("{profile:#?}");
+    let lines = own.lines().zip(lan.lines());
+    lines
+        .filter(|(own, lan)| own != lan)
+        .map(|(own, _)| own)
+        .collect()
 }
 
 /// The values of an option as strings to hash. Empty for tags and secrets.
@@ -71,7 +99,7 @@ mod tests {
     fn fingerprint_with(change: impl FnOnce(&mut Options)) -> u32 {
         let mut options = Options::defaults().unwrap();
         change(&mut options);
-        compute(&options)
+        compute(&options, &Profile::builtin("lan").unwrap(), None)
     }
 
     #[test]

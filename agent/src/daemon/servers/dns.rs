@@ -78,7 +78,7 @@ impl DnsListener {
         } else {
             zone.served_at(addr.ip().to_canonical())
         };
-        let zone = match &agent.0.site_tag {
+        let zone = match agent.0.site.as_ref().map(|site| site.tag()) {
             Some(tag) => zone.at_site_of(&agent.0.name, tag),
             None => zone,
         };

@@ -10,16 +10,13 @@ use zeroize::Zeroizing;
 use crate::daemon::config::options::Options;
 use crate::daemon::config::secret_files;
 use crate::daemon::{Agent, telemetry};
-use crate::http::{self, Auth, Statistics};
+use crate::http::{self, Auth, Totals};
 use crate::listen::Listener;
 use crate::rpc::dial::UNIX_PREFIX;
-use fyrd_core::node::Node;
+use crate::status::Status;
 use fyrd_runtime::address;
 use fyrd_runtime::blocking;
-use fyrd_runtime::clock;
-use fyrd_runtime::driver::KEY_USAGE_LIMIT;
-use fyrd_runtime::members::list_trust::User;
-use fyrd_runtime::members::ready::{Reason, is_drained};
+use fyrd_runtime::members::sites::Sites;
 use fyrd_runtime::panics::supervise;
 use fyrd_runtime::problem::Problem;
 
@@ -127,60 +124,19 @@ impl HttpToken {
 }
 
 impl http::Backend for Agent {
-    async fn statistics(&self) -> Option<Statistics> {
-        let shared = &*self.0;
-        telemetry::fetch(&shared.telemetry, &shared.driver).await.ok()?;
+    async fn status(&self) -> Option<Status> {
+        Some(self.0.status(self.0.driver.status().await.ok()?))
+    }
 
-        let read = move |node: &Node| {
-            (
-                (
-                    node.stats(),
-                    node.reachability(),
-                    node.is_overloaded(clock::now()),
-                ),
-                is_drained(node.tags()),
-                (node.missed_events(), node.late_events()),
-                node.guest_counts(clock::now()),
-            )
-        };
-        let (
-            outlook,
-            ((stats, reachability, is_overloaded), is_drained, (missed_events, late_events), guests),
-        ) = shared.driver.read_with_list_trust(read).await.ok()?;
-
-        let mut unready = outlook.reasons(User::Ready);
-        if shared.checks.is_booting() {
-            unready.push(Reason::Other("this host's web servers have not started yet"));
-        }
-        let installed = shared.driver.installed_keys().await.ok()?;
-
-        Some(Statistics {
-            unready,
-            checks: shared.checks.reports(),
-            is_drained,
-            is_overloaded,
-            name: shared.name.clone(),
-            profile: shared.profile_name.clone(),
-            started: shared.started_at,
-            uptime: shared.uptime(),
-            stats,
-            reachability,
-            missed_events,
-            late_events,
-            guests: (shared.relay_port_count > 0).then_some(guests),
-            totals: shared.telemetry.totals(),
-            counters: shared.driver.counters(),
-            rejected_senders: shared.driver.rejected_senders(),
-            keys: shared.driver.keys().await.ok()?,
-            encryption_warning: crate::daemon::encryption::encryption_step_warning_for_keys(installed),
-            encryption_step: installed.map(|keys| keys.step as u8),
-            key_is_worn: shared.driver.cluster_key_usage() >= KEY_USAGE_LIMIT,
-            host_key_problems: shared.host_keys.as_ref().map(|hosts| hosts.problems()),
-            handlers: shared.handlers.statistics().into_iter().collect(),
-            templates: shared.templates.reports().into_iter().collect(),
-            snapshot: shared.snapshot.as_ref().map(|watch| watch.status()),
+    async fn totals(&self) -> Option<Totals> {
+        telemetry::fetch(&self.0.telemetry, &self.0.driver).await.ok()?;
+        Some(Totals {
             memory: telemetry::memory_usage(),
-            sites: self.sites().await,
+            ..self.0.telemetry.totals()
         })
+    }
+
+    async fn sites(&self) -> Option<Sites> {
+        Agent::sites(self).await
     }
 }

@@ -3,6 +3,7 @@
 //! With the members, the driver reports why the list may be incomplete, for example before the first join or
 //! during a network partition. Which of these reasons count depends on the consumer, a [`User`].
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use crate::daemon::{Agent, event_loop};
@@ -50,9 +51,14 @@ impl MemberSource for Agent {
     async fn details(&self, names: Vec<Arc<str>>) -> Option<Vec<MemberDetails>> {
         let me: Arc<str> = self.0.name.as_str().into();
         let read = move |node: &Node| {
+            let inherited = LazyCell::new(|| node.inherited_failures());
+            let failed_at = |name: &Arc<str>| {
+                let found = inherited.binary_search_by(|(member, _)| member.name.cmp(name));
+                Some(inherited.get(found.ok()?)?.1)
+            };
             let names = names.iter().chain([&me]);
             let details = names.map(|name| MemberDetails {
-                since: node.since(name),
+                since: node.since(name).or_else(|| failed_at(name)),
                 coordinate: node.coordinate(name),
             });
             details.collect()

@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::daemon::Agent;
 use crate::rpc::types::MemberReport;
 use fyrd_core::serf::Member;
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
+use fyrd_runtime::members::report::field_of;
 use fyrd_runtime::survey::query_live_members;
 
 /// The maximum size of a report.
@@ -43,18 +45,20 @@ pub fn parse_report(payload: &[u8], report: &mut MemberReport) {
     }
 }
 
-/// The reports received so far, by member name.
-type Reports = BTreeMap<Arc<str>, MemberReport>;
-
 /// Collects the reports of the members in this list that are alive. The result has an entry for each member, in the
 /// same order.
 pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> Vec<MemberReport> {
-    let mut reports = Reports::new();
+    let mut reports: BTreeMap<Arc<str>, MemberReport> = BTreeMap::new();
+    let mut start_times: BTreeMap<Arc<str>, Time> = BTreeMap::new();
     let on_reply = |name: &Arc<str>, payload: Option<&[u8]>| {
         let report = reports.entry(Arc::clone(name)).or_default();
         report.answered = true;
         if let Some(payload) = payload {
             parse_report(payload, report);
+            let millis = field_of(payload, "ms").and_then(|millis| millis.parse().ok());
+            let uptime =
+                Duration::from_secs(report.uptime).saturating_add(Duration::from_millis(millis.unwrap_or(0)));
+            start_times.insert(Arc::clone(name), clock::now() - uptime);
         }
     };
     query_live_members(&agent.0.driver, members, on_reply).await;
@@ -69,16 +73,12 @@ pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> V
 
     let reports = members.iter().zip(since).map(|(member, since)| {
         let report = reports.remove(&member.name).unwrap_or_default();
-        let age = since.map_or(0, |since| now.since(since).as_secs());
-        // The member may have restarted while this agent was offline, so limit the age of its status to its
-        // uptime.
-        let longest = if report.version.is_empty() {
-            age
-        } else {
-            report.uptime
-        };
+        // The member may have restarted unnoticed, or while this agent was offline.
+        let started = start_times.get(&member.name).copied();
+        let age = now.since(since.unwrap_or(now).max(started.unwrap_or(Time::ZERO)));
         MemberReport {
-            age: age.min(longest),
+            age: age.as_secs(),
+            age_millis: age.subsec_millis(),
             ..report
         }
     });
@@ -87,8 +87,6 @@ pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> V
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use fyrd_core::wire::WireCoordinate;
 
     use super::*;

@@ -46,7 +46,7 @@ impl SiteOutageMonitor {
 
 /// Spawns a task that monitors the sites until the agent stops. Call this within a `LocalRuntime`.
 pub(crate) fn spawn_monitor(agent: Agent) {
-    if agent.0.site_tag.is_none() {
+    if agent.0.site.is_none() {
         return;
     }
 

@@ -11,6 +11,7 @@ use tokio::time::sleep_until;
 use super::Metrics;
 use super::intervals::INTERVAL_LENGTH;
 use crate::events::hub::Subscription;
+use fyrd_core::node::Node;
 use fyrd_core::serf::measures::SerfMeasures;
 use fyrd_core::serf::{Event, Member, MemberEventKind};
 use fyrd_core::swim::measures::{SwimMeasures, Tally};
@@ -45,7 +46,7 @@ pub async fn run(metrics: Metrics, driver: Handle, mut events: Subscription) {
                 None => return,
             },
             () = sleep_until(next.into()) => {
-                if fetch(&metrics, &driver).await.is_err() {
+                if fetch(&metrics, &driver).await.is_err() || set_gauges(&metrics, &driver).await.is_err() {
                     return;
                 }
                 metrics.flush();
@@ -74,12 +75,9 @@ fn time_until_next_fetch(is_exported: bool, now: DateTime<Local>) -> Duration {
     }
 }
 
-/// Fetches the statistics of the node and the driver since the last call, and adds them to `metrics`.
+/// Fetches the counts of the node and the driver since the last call, and adds them to `metrics`.
 pub async fn fetch(metrics: &Metrics, driver: &Handle) -> Result<(), Stopped> {
     let (swim, serf, traffic) = driver.take_measures().await?;
-    let read = driver.read(|node| (node.stats().health_score, node.in_states()));
-    let (health, in_states) = read.await?;
-
     metrics.update_totals(|totals| {
         totals.swim.merge(&swim);
         totals.serf.merge(&serf);
@@ -90,14 +88,20 @@ pub async fn fetch(metrics: &Metrics, driver: &Handle) -> Result<(), Stopped> {
     increment_counter(metrics, "agent.ipc.command", commands);
     record_swim_metrics(metrics, &swim, &traffic);
     record_serf_metrics(metrics, &serf);
+    Ok(())
+}
 
-    metrics.set_gauge("memberlist.health.score", f64::from(health));
+async fn set_gauges(metrics: &Metrics, driver: &Handle) -> Result<(), Stopped> {
+    let status = driver.status().await?;
+    // These counts are not part of the status, because they take a scan of all members.
+    let in_states = driver.read(Node::in_states).await?;
+
+    metrics.set_gauge("memberlist.health.score", f64::from(status.stats.health_score));
     for (state, count) in ["alive", "suspect", "dead", "left"].iter().zip(in_states) {
         metrics.set_gauge(&format!("memberlist.node.instances.{state}"), count as f64);
     }
-    let sealed = driver.local_key_usage();
-    if sealed > 0 {
-        metrics.set_gauge("fyrd.sealed_by_primary", sealed as f64);
+    if status.local_key_usage > 0 {
+        metrics.set_gauge("fyrd.sealed_by_primary", status.local_key_usage as f64);
     }
 
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();

@@ -14,6 +14,7 @@ use std::time::Instant;
 
 use chrono::{DateTime, Local};
 
+use crate::go::printable::may_break_line;
 use crate::http::Totals;
 use fyrd_core::swim::measures::Tally;
 use intervals::MetricHistory;
@@ -148,7 +149,7 @@ fn full_name(host: Option<&str>, name: &str) -> String {
         let end = full.floor_char_boundary(NAME_MAX);
         full.truncate(end);
     }
-    full.replace(|c: char| c == ' ' || c.is_control(), "_")
+    full.replace(|c: char| c == ' ' || may_break_line(c), "_")
 }
 
 #[cfg(test)]

@@ -11,11 +11,11 @@
 mod auth_throttle;
 mod client;
 mod filter_throttle;
+mod groups;
 mod keys;
 mod members;
 mod monitor;
 mod outbox;
-mod pairs;
 mod pending;
 mod permissions;
 mod query;
@@ -50,9 +50,9 @@ use fyrd_runtime::key_recovery::Recovered;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
 
+pub use groups::Groups;
 pub(crate) use keys::key_response;
 pub use monitor::LogTap;
-pub use pairs::{Group, Pairs, Text};
 
 use auth_throttle::AuthThrottle;
 use client::Client;
@@ -108,7 +108,7 @@ pub trait Backend: Clone + 'static {
     /// Ends a drain once the checks pass, or after `timeout`. In the second case, the error names the failing checks.
     async fn end_drain(&self, timeout: Duration) -> Result<(), Problem>;
     /// The agent's statistics, in groups. They contain the commands of handlers and templates only if `shows_commands`.
-    async fn stats(&self, shows_commands: bool) -> Pairs<&'static str, Group>;
+    async fn stats(&self, shows_commands: bool) -> Result<Groups, Problem>;
     /// The members whose last acknowledgement was relayed, each with its relay.
     async fn relayed_acks(&self) -> BTreeMap<String, String>;
     /// Tests the network path to other hosts.

@@ -41,8 +41,8 @@ pub(super) struct Outbox {
 
 struct BufferedWriter {
     writer: Writer,
-    /// The buffered answers, which are sent together with the next message.
-    buffered: Zeroizing<Vec<u8>>,
+    /// The buffered answers, which are sent together with the next message. They have no secrets.
+    buffered: Vec<u8>,
 }
 
 impl Outbox {
@@ -50,19 +50,23 @@ impl Outbox {
         Outbox {
             sending: Rc::new(Mutex::new(BufferedWriter {
                 writer,
-                buffered: Zeroizing::default(),
+                buffered: Vec::new(),
             })),
         }
     }
 
-    /// Buffers an answer without a body until the next message or [`Outbox::flush`]. When a client pipelines requests,
+    /// Buffers an answer without secrets until the next message or [`Outbox::flush`]. When a client pipelines requests,
     /// a packet for each answer would dominate the cost.
-    pub(super) async fn buffer(&self, seq: u64, error: &str) -> Result<(), Problem> {
-        let bytes = encode(seq, error, None::<&()>)?;
+    pub(super) async fn buffer(
+        &self,
+        seq: u64,
+        error: &str,
+        body: Option<&impl Serialize>,
+    ) -> Result<(), Problem> {
         let mut sending = self.sending.lock().await;
-        sending.buffered.extend_from_slice(&bytes);
+        append(seq, error, body, &mut sending.buffered)?;
         if sending.buffered.len() >= RPC_ANSWER_BUFFER_BYTES {
-            sending.write(&[]).await?;
+            sending.flush().await?;
         }
         Ok(())
     }
@@ -91,7 +95,7 @@ impl Outbox {
     /// Sends the buffered answers.
     pub(super) async fn flush(&self) -> Result<(), Problem> {
         if self.has_buffered() {
-            self.write(&[]).await?;
+            self.sending.lock().await.flush().await?;
         }
         Ok(())
     }
@@ -173,7 +177,9 @@ impl Reply {
     /// Like [`Reply::acknowledge`], but buffers the answer briefly. If the client's next request has already arrived,
     /// both answers are sent together.
     pub async fn acknowledge_buffered(&self, result: Result<(), Problem>) -> Result<(), Problem> {
-        self.outbox.buffer(self.seq, &error_text(result)).await
+        self.outbox
+            .buffer(self.seq, &error_text(result), None::<&()>)
+            .await
     }
 
     pub async fn refuse(&self, reason: impl Display) -> Result<(), Problem> {
@@ -221,6 +227,11 @@ impl RecordBatch {
 }
 
 impl BufferedWriter {
+    async fn flush(&mut self) -> Result<(), Problem> {
+        let buffered = std::mem::take(&mut self.buffered);
+        self.write(&buffered).await
+    }
+
     async fn write(&mut self, bytes: &[u8]) -> Result<(), Problem> {
         let all = self.prepend_buffered(bytes);
         write_with_stall_timeout(
@@ -233,9 +244,8 @@ impl BufferedWriter {
 
     /// Takes the buffered answers, and appends `bytes`. `None` if nothing is buffered.
     fn prepend_buffered(&mut self, bytes: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-        let mut all = Some(std::mem::take(&mut self.buffered)).filter(|buffered| !buffered.is_empty())?;
-        all.extend_from_slice(bytes);
-        Some(all)
+        let buffered = std::mem::take(&mut self.buffered);
+        (!buffered.is_empty()).then(|| Zeroizing::new([&buffered, bytes].concat()))
     }
 }
 
@@ -326,7 +336,7 @@ mod tests {
         };
 
         let mut waiting = 1..3;
-        outbox.buffer(6, "").await.unwrap();
+        outbox.buffer(6, "", None::<&()>).await.unwrap();
         let records = RecordBatch::gather(7, 0, || waiting.next(), record).unwrap();
         outbox.send(records, || 0, &loss).await.unwrap();
         let buffered = encode(6, "", None::<&()>).unwrap().to_vec();
@@ -354,7 +364,7 @@ mod tests {
         let body = b"\x80".to_vec();
 
         for seq in 1..=3 {
-            outbox.buffer(seq, "").await.unwrap();
+            outbox.buffer(seq, "", None::<&()>).await.unwrap();
         }
         assert!(outbox.has_buffered() && writes.0.borrow().is_empty());
 
@@ -364,12 +374,12 @@ mod tests {
         outbox.flush().await.unwrap();
         assert!(!outbox.has_buffered() && writes.0.borrow().is_empty());
 
-        outbox.buffer(5, "").await.unwrap();
+        outbox.buffer(5, "", None::<&()>).await.unwrap();
         outbox.close().await;
         assert_eq!(writes.0.take(), [answer(5)]);
 
         for _ in 0..10_000 {
-            outbox.buffer(6, "").await.unwrap();
+            outbox.buffer(6, "", None::<&()>).await.unwrap();
         }
         let longest = writes.0.borrow().iter().map(Vec::len).max();
         let limit = RPC_ANSWER_BUFFER_BYTES + answer(6).len();

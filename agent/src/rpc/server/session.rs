@@ -134,9 +134,9 @@ impl<B: Backend> Session<B> {
     }
 
     pub async fn perform(&mut self, reply: &Reply, request: Request) -> Result<Next, Problem> {
-        // Only the answer to `event` may wait for the next answer. Other requests take longer, or their answers are
-        // larger.
-        if !matches!(request, Request::Event(_)) {
+        // Only the answers to `event` and `stats` may wait for the next answer. Other requests take longer, or their
+        // answers are larger.
+        if !matches!(request, Request::Event(_) | Request::Stats) {
             reply.outbox.flush().await?;
         }
 
@@ -170,8 +170,8 @@ impl<B: Backend> Session<B> {
                 reply.acknowledge(result).await?;
             }
             Request::Stats => {
-                let stats = encode_body(&backend.stats(has_full_access).await)?;
-                reply.outbox.answer_encoded(reply.seq, &stats).await?;
+                let (error, stats) = split_error(backend.stats(has_full_access).await);
+                reply.outbox.buffer(reply.seq, &error, Some(&stats)).await?;
             }
             Request::Handlers => {
                 let handlers = backend.handlers().await;

@@ -156,9 +156,11 @@ impl Backend for FakeAgent {
         Ok(())
     }
 
-    async fn stats(&self, _shows_commands: bool) -> Pairs<&'static str, Group> {
-        let agent = Pairs::from_iter([("name".into(), "n1".into())]);
-        Pairs::from_iter([("agent", agent), ("tags", Pairs::from_iter([]))])
+    async fn stats(&self, _shows_commands: bool) -> Result<Groups, Problem> {
+        let mut groups = Groups::default();
+        groups.add_group_of(crate::rpc::stats::NAME, "n1");
+        groups.begin_required("tags");
+        Ok(groups)
     }
 
     async fn coordinate(&self, name: String) -> Option<WireCoordinate> {

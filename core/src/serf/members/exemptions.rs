@@ -92,8 +92,7 @@ impl MemberList {
     /// Notes an unlisted member that a peer lists as left. This applies only to the first minutes of a node that has
     /// started without members. Otherwise the name is one that this node has reaped or pruned before the peer.
     pub(super) fn note_leave_before_join(&mut self, now: Time, name: &str) {
-        let joined_at = Time::ZERO + Duration::from_secs(self.first_peer_at_secs.into());
-        let is_new = !self.has_stored_members && now.since(joined_at) < JOIN_PERIOD;
+        let is_new = !self.has_stored_members && now.since(self.first_peer_at) < JOIN_PERIOD;
         if is_new && self.left_before_join.len() < MAX_MEMBERS {
             self.left_before_join.entry(name.into()).or_insert(now);
         }

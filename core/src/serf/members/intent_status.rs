@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{BufferedIntent, Exemption, MAX_RECENT_INTENTS, MemberId, MemberList, to_secs};
+use super::{BufferedIntent, Exemption, MAX_RECENT_INTENTS, MemberId, MemberList};
 use crate::serf::context::Context;
 use crate::serf::types::{MemberEventKind, MemberStatus};
 
@@ -26,7 +26,7 @@ impl MemberList {
             .get(name)
             .is_some_and(|record| ltime > record.status_ltime)
         {
-            entry.joined_at_secs = to_secs(cx.now);
+            entry.joined_at = cx.now;
         }
         // An intent does not bring back a failed or left member: the SWIM layer has to see it alive first.
         if entry.status == MemberStatus::Leaving {

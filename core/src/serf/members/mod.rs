@@ -31,7 +31,6 @@ mod unlisted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tracing::info;
 
@@ -64,9 +63,8 @@ pub struct MemberEntry {
     pub status: MemberStatus,
     /// The Lamport time of the last accepted join or leave intent for this member.
     pub status_ltime: u64,
-    /// The time at which the member joined, in seconds since [`Time::ZERO`]. A `u32` fits into the padding
-    /// after `status`.
-    pub joined_at_secs: u32,
+    /// The time at which the member joined.
+    pub joined_at: Time,
 }
 
 impl Named for MemberEntry {
@@ -82,7 +80,7 @@ impl MemberEntry {
             facts: Arc::clone(facts),
             status: MemberStatus::Alive,
             status_ltime: 0,
-            joined_at_secs: 0,
+            joined_at: Time::ZERO,
         }
     }
 
@@ -109,11 +107,6 @@ impl MemberEntry {
     pub fn is_gone(&self) -> bool {
         matches!(self.status, MemberStatus::Left | MemberStatus::Failed)
     }
-}
-
-/// Converts a time to whole seconds, for [`MemberEntry::joined_at_secs`].
-fn to_secs(at: Time) -> u32 {
-    u32::try_from(at.since(Time::ZERO).as_secs()).unwrap_or(u32::MAX)
 }
 
 /// Encodes other tags for a member's snapshot record, with its install ID. `None` if they exceed the size limit.
@@ -202,8 +195,8 @@ pub(super) struct MemberList {
     reaped_to_redial: LostMembers,
     /// The failures that peers have reported, of members that this node does not list.
     inherited_failures: InheritedFailures,
-    /// The time, in seconds, at which another member last appeared while this node was alone.
-    first_peer_at_secs: u32,
+    /// The time at which another member last appeared while this node was alone.
+    first_peer_at: Time,
     /// True after the first push/pull of this run.
     has_completed_push_pull: bool,
     pub coordinates: Coordinates,
@@ -230,7 +223,7 @@ impl MemberList {
             alive_in_last_run: BTreeMap::new(),
             reaped_to_redial: LostMembers::default(),
             inherited_failures: InheritedFailures::default(),
-            first_peer_at_secs: 0,
+            first_peer_at: Time::ZERO,
             has_completed_push_pull: false,
             coordinates,
         }
@@ -377,8 +370,7 @@ impl MemberList {
     /// The time at which a live member joined, or at which a member failed or left.
     pub fn status_since(&self, name: &str) -> Option<Time> {
         let (id, entry) = self.find(name)?;
-        let came = Time::ZERO + Duration::from_secs(entry.joined_at_secs.into());
-        Some(self.gone_since.get(&id).copied().unwrap_or(came))
+        Some(self.gone_since.get(&id).copied().unwrap_or(entry.joined_at))
     }
 
     /// The snapshot record of a member, without the incarnation, which the SWIM layer adds.

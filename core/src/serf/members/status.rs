@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tracing::{debug, info};
 
-use super::{Exemption, MemberEntry, MemberList, to_secs};
+use super::{Exemption, MemberEntry, MemberList};
 use crate::serf::context::Context;
 use crate::serf::tags;
 use crate::serf::types::{MemberEventKind, MemberStatus};
@@ -29,9 +29,9 @@ impl MemberList {
     /// Returns true if the join event has to wait until the node answers a ping. That applies to a failed
     /// member, and to a left one that has not restarted with a higher incarnation.
     pub fn handle_joined(&mut self, cx: &mut Context, facts: &Arc<Facts>, is_restarted: bool) -> bool {
-        let mut joined_at_secs = to_secs(cx.now);
+        let mut joined_at = cx.now;
         if self.live_count() <= 1 && !cx.is_me(&facts.name) {
-            self.first_peer_at_secs = joined_at_secs;
+            self.first_peer_at = joined_at;
         }
 
         let mut must_answer = false;
@@ -50,7 +50,7 @@ impl MemberList {
                 }
                 entry.facts = Arc::clone(facts);
                 entry.status = MemberStatus::Alive;
-                entry.joined_at_secs = joined_at_secs;
+                entry.joined_at = joined_at;
             }
             id
         } else {
@@ -61,7 +61,7 @@ impl MemberList {
             if let Some(record) = self.alive_in_last_run.get(&facts.name)
                 && ltime <= record.status_ltime
             {
-                joined_at_secs = joined_at_secs.min(to_secs(record.since));
+                joined_at = joined_at.min(record.since);
             }
             let entry = MemberEntry {
                 facts: Arc::clone(facts),
@@ -71,7 +71,7 @@ impl MemberList {
                     MemberStatus::Alive
                 },
                 status_ltime: ltime,
-                joined_at_secs,
+                joined_at,
             };
             self.reaped_to_redial.forget(&facts.name);
             self.left_before_join.remove(&facts.name);
@@ -95,7 +95,7 @@ impl MemberList {
     pub fn reset_own_join_time(&mut self, cx: &Context) {
         let id = self.table.find(&cx.facts.name);
         if let Some(me) = id.and_then(|id| self.table.get_mut(id)) {
-            me.joined_at_secs = me.joined_at_secs.max(self.first_peer_at_secs);
+            me.joined_at = me.joined_at.max(self.first_peer_at);
         }
     }
 
@@ -146,7 +146,7 @@ impl MemberList {
         let mut gone_since = cx.now;
         if let Some(known) = known.filter(|known| known.entry.status == Left) {
             entry.facts = known.entry.facts;
-            entry.joined_at_secs = known.entry.joined_at_secs;
+            entry.joined_at = known.entry.joined_at;
             // With the time of a later join, the old leave would override the failure that peers have seen.
             if entry.status == Alive && gone != State::Left {
                 entry.status_ltime = known.entry.status_ltime;

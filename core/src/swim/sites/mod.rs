@@ -88,6 +88,12 @@ impl SiteSettings {
     pub fn tag(&self) -> &str {
         &self.tag
     }
+
+    /// The timing of failure detection within a site.
+    #[doc(hidden)]
+    pub fn pace(&self) -> ProbePace {
+        self.pace
+    }
 }
 
 /// The measured latency to a member with the same site tag as this node.

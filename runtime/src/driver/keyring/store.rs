@@ -371,7 +371,7 @@ impl KeyStore {
     }
 
     /// True if no file can be created next to the keyring file, for example on a full or read-only disk.
-    pub(in crate::driver) async fn cannot_save_file(&self) -> bool {
+    pub(crate) async fn cannot_save_file(&self) -> bool {
         if let Some(path) = self.0.keyring_file.clone()
             && self.0.state().allow_file_check(Instant::now())
         {

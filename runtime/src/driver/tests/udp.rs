@@ -73,7 +73,7 @@ async fn datagrams_from_a_former_relay_are_dropped_silently() {
         .wait_for_counters("it is dropped", |counters| dropped(&counters) != (0, 0))
         .await;
     assert_eq!(dropped(&receiver.handle.counters()), (1, 0));
-    assert!(receiver.handle.rejected_senders().is_empty());
+    assert!(receiver.handle.stats.rejected_senders().is_empty());
 }
 
 #[tokio::test]
@@ -290,7 +290,13 @@ async fn every_datagram_needs_a_fresh_nonce_from_the_operating_system() {
     assert_eq!(seen, *DRAWN.lock().unwrap());
     let keyring = driver.endpoint.keyring().unwrap();
     driver.stats.check_key_usage(keyring, 1);
-    assert_eq!(handle.local_key_usage(), 3);
+    assert_eq!(
+        handle
+            .stats
+            .local_key_usage
+            .load(std::sync::atomic::Ordering::Relaxed),
+        3
+    );
 
     driver.generate_nonce = || Err("no randomness".to_owned());
     ping(&mut driver);

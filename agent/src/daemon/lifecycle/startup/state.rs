@@ -59,7 +59,7 @@ pub(super) fn create_agent(
         handlers_token: token,
         rpc_warning: admin_socket::open_access_warning(options, has_keys),
         started_at: clock::now(),
-        profile_name: node.profile.name.clone(),
+        profile: node.profile.clone(),
         templates: Default::default(),
         rpc_limits: file_limit::fit_rpc_limits_to_file_limit(server::Limits {
             clients: limit_to_usize(options.rpc_max_clients),
@@ -81,7 +81,7 @@ pub(super) fn create_agent(
         seed_joiner: instance.seed_joiner.clone(),
         has_left: Cell::new(false),
         snapshot: watch,
-        site_tag: endpoint.site.as_ref().map(|site| site.tag().to_owned()),
+        site: endpoint.site.clone(),
         site_outage_monitor: Default::default(),
         config_fingerprint: Default::default(),
         options: Default::default(),

@@ -18,12 +18,13 @@ use crate::daemon::status::{member_reports, stats};
 use crate::daemon::{Agent, SHUTDOWN_ERROR, command_result, encryption};
 use crate::events::hub::Subscription;
 use crate::go;
-use crate::rpc::server::{Backend, Group, Limits, LogTap, Pairs, RespondError};
+use crate::rpc::server::{Backend, Groups, Limits, LogTap, RespondError};
 use crate::rpc::types::{
     HandlerReport, HostsRequest, HostsResponse, MemberReport, PingRequest, PingResult, RotateRequest,
     RotateResponse, RotateWithoutResponse, SiteReport,
 };
 use crate::secret::Secret;
+use crate::status::format_timestamp;
 use fyrd_core::node::{Node, Site};
 use fyrd_core::rotation::Change;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
@@ -100,7 +101,7 @@ impl Backend for Agent {
         let handlers = handlers.into_iter().map(|(handler, error)| HandlerReport {
             mistake: error.unwrap_or_default(),
             last_failure: (self.0.handlers.last_failure(&handler))
-                .map(|(at, reason)| format!("{}: {reason}", stats::format_timestamp(at)))
+                .map(|(at, reason)| format!("{}: {reason}", format_timestamp(at)))
                 .unwrap_or_default(),
             on: handler.format_filters(),
             only: handler.conditions.to_string(),
@@ -150,8 +151,9 @@ impl Backend for Agent {
         self.0.tags.end_drain(&self.0.checks, timeout).await
     }
 
-    async fn stats(&self, shows_commands: bool) -> Pairs<&'static str, Group> {
-        stats::collect(&self.0, shows_commands).await
+    async fn stats(&self, shows_commands: bool) -> Result<Groups, Problem> {
+        let groups = stats::collect(&self.0, shows_commands).await;
+        groups.map_err(|Stopped| SHUTDOWN_ERROR.into())
     }
 
     async fn relayed_acks(&self) -> BTreeMap<String, String> {
