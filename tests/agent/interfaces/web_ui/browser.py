@@ -21,6 +21,17 @@ FOCUS = """const at = document.activeElement;
     const style = getComputedStyle(at);
     return [(at.id && at.tagName === 'SELECT' ? at.id : name || at.id).trim(), style.outlineStyle !== 'none' && style.outlineWidth !== '0px']"""
 
+BOX = """const [selector, text] = arguments;
+    const walker = document.createTreeWalker(document.querySelector(selector), NodeFilter.SHOW_TEXT);
+    while (walker.nextNode()) {
+        const start = walker.currentNode.data.indexOf(text);
+        if (start < 0) continue;
+        const range = new Range();
+        range.setStart(walker.currentNode, start);
+        range.setEnd(walker.currentNode, start + text.length);
+        return range.getBoundingClientRect().toJSON();
+    }"""
+
 
 def until(probe, what, state=None, timeout=PATIENCE):
     """Waits for what `probe` gives to be true. `state` tells how it is instead."""
@@ -136,6 +147,14 @@ class Browser:
         """The number on the button with this word."""
         text = "return [...document.querySelectorAll('#counts button')].find((button) => button.innerText.includes(arguments[0])).querySelector('b').innerText"
         return self.script(text, word)
+
+    def event_lines(self):
+        """The visible text of each line of the event list, the newest first."""
+        return self.script("return [...document.querySelectorAll('#log li')].map((line) => line.innerText.replace(/\\s+/g, ' ').trim())")
+
+    def box(self, selector, text):
+        """The rectangle in which this text is drawn."""
+        return self.script(BOX, selector, text)
 
     def events(self):
         return self.script("return document.querySelector('#log').textContent.replace(/\\s+/g, ' ')")

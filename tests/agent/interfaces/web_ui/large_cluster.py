@@ -39,6 +39,7 @@ class Cluster:
         # Whether a proxy answers instead, as nginx does for an agent that has ended, and how often it has.
         self.is_lost = False
         self.in_vain = 0
+        self.proxy_error = (502, "text/html", b"<html><body>502 Bad Gateway</body></html>")
 
     def member(self, sample, number, site):
         role = ROLES[number % len(ROLES)]
@@ -114,7 +115,8 @@ def serve(page, headers, cluster):
             path = self.path.split("?")[0]
             if cluster.is_lost:
                 cluster.in_vain += 1
-                self.reply("text/html", b"<html><body>502 Bad Gateway</body></html>", status=502)
+                status, kind, body = cluster.proxy_error
+                self.reply(kind, body, status=status)
             elif path == "/":
                 self.reply("text/html; charset=utf-8", page() if callable(page) else page, headers.items())
             elif path == "/v1/self":

@@ -5,11 +5,11 @@ Usage: page_test.py PROGRAM FOLDER PORT,PORT... [TEST...].
 
 import contextlib
 import json
-import re
 import signal
 import subprocess
 import sys
 import threading
+import time
 import unittest
 import urllib.request
 from http.client import HTTPException
@@ -115,8 +115,7 @@ class PageTest(BrowserTest):
         self.assertEqual(page.count("Failed"), "0")
         guest = self.start("guest", "-tag=role=batch")
         until(lambda: page.row("guest")["status"] == "alive", "the new member is listed", page.text)
-        # Soon after the start of the cluster, the join shares a line with those of the other members.
-        until(lambda: re.search("guest joined|members joined[^:]*guest", page.events()), "its join is an event", page.events)
+        until(lambda: "guest joined" in page.events(), "its join is an event", page.events)
 
         guest.cli("tags", "-set", "drain=new kernel")
         until(lambda: page.row("guest")["status"] == "drained", "it is drained", page.text)
@@ -184,7 +183,7 @@ class PageTest(BrowserTest):
         until(lambda: "failing" in self.shown.cli("members").stdout, "it is a member")
         guest.end()
         until(lambda: "failing" in self.shown.cli("members", "-status=failed").stdout, "it has failed")
-        # Two kinds in turns, which do not share a line, and more than the list has room for.
+        # More than a page of events.
         for _ in range(160):
             self.shown.cli("event", "-coalesce=false", "tick")
             self.shown.cli("event", "-coalesce=false", "tock")
@@ -237,6 +236,47 @@ class PageTest(BrowserTest):
         until(lambda: page.names() == ["guarded"], "the right token opens the page", page.text)
         page.open(guarded.page)
         until(lambda: page.names() == ["guarded"], "the tab keeps it", page.text)
+
+    def test_only_a_refused_entry_is_a_wrong_token(self):
+        (FOLDER / "secret").write_text("s3cret\n")
+        guarded = Agent("guarded", "-http-token-file=secret")
+        self.addCleanup(guarded.end)
+        page = self.open(agent=guarded)
+        until(lambda: "requires a token" in page.text(), "the token is asked for", page.text)
+        page.press("s3cret" + Keys.ENTER)
+        until(lambda: page.names() == ["guarded"], "the token opens the page", page.text)
+
+        (FOLDER / "secret").write_text("changed\n")
+        guarded.process.send_signal(signal.SIGHUP)
+        until(lambda: "requires a token" in page.text(), "the new token is asked for", page.text)
+        with self.subTest("nothing was entered"):
+            self.assertNotIn("Wrong token", page.text())
+            self.assertEqual(page.script("return document.title"), "Fyrd")
+
+        page.press("wrong" + Keys.ENTER)
+        until(lambda: "Wrong token" in page.text() and not page.value("#token"), "a wrong token is refused", page.text)
+        guarded.end()
+        page.press("changed" + Keys.ENTER)
+        until(lambda: "This agent does not answer" in page.text(), "the agent is down", page.text)
+        self.assertNotIn("Wrong token", page.text())
+
+    def test_a_new_host_counts_members_that_failed_before_it_joined(self):
+        old = Agent("old")
+        self.addCleanup(old.end)
+        dead = Agent("dead", join=old)
+        self.addCleanup(dead.end)
+        until(lambda: "dead" in old.cli("members").stdout, "it is a member")
+        dead.end()
+        until(lambda: "dead" in old.cli("members", "-status=failed").stdout, "it has failed")
+        new = Agent("new", join=old)
+        self.addCleanup(new.end)
+
+        page = self.open(agent=new)
+        until(lambda: page.row("dead")["status"] == "failed", "the failure is listed", page.text)
+        self.assertEqual((page.count("Failed"), page.script("return document.title")), ("1", "1 failed \u2013 new"))
+        self.assertRegex(page.row("dead")["since"], r"^\d+ s")
+        new.cli("force-leave", "-prune", "dead")
+        until(lambda: page.script("return document.title") == "OK \u2013 new", "it no longer counts", page.text)
 
     def test_the_page_opens_behind_a_proxy(self):
         Proxy.target = self.shown.page
@@ -390,6 +430,64 @@ class LargeTest(BrowserTest):
         cluster.is_lost = False
         until(lambda: "This agent does not answer" not in page.text(), "it is back", page.text)
 
+    def test_a_plain_text_error_of_a_proxy_marks_the_data_as_stale(self):
+        cluster = self.cluster(5)
+        cluster.proxy_error = (503, "text/plain", b"no healthy upstream")
+        page = self.browser
+        page.open(cluster.address)
+        until(page.names, "the members are listed", page.text)
+        cluster.is_lost = True
+        until(lambda: cluster.in_vain > 2, "the page has asked the proxy again", lambda: cluster.in_vain)
+        self.assertEqual(page.script("return document.body.className"), "lost")
+        self.assertIn("This agent does not answer", page.text())
+
+    def test_the_filter_finds_the_words_on_the_screen(self):
+        cluster = self.cluster(5, in_trouble=False)
+        for member, name in zip(cluster.members, "abcde", strict=True):
+            member["name"] = name
+        _, b, c, d, e = cluster.members
+        b.update(status="failed", ready=False)
+        c.update(ready=False, tags={"drain": "disk"})
+        d.update(ready=False, tags={"unready": "web"})
+        e.update(status="left", ready=False, tags={"status": "spare"})
+        page = self.browser
+        page.open(cluster.address)
+        until(page.names, "the members are listed", page.text)
+        page.press("/")
+        for query, names in [
+            ("drained", "c"),
+            ("fail", "b"),
+            ("status=alive", "a"),
+            ("status=ready", "a"),
+            ("unready", "cd"),
+            ("status=spare", "e"),
+            ("status=", "e"),
+            ("name=d", "d"),
+            ("address=10.0.0.2:*", "b"),
+            ("status=failed drained", ""),
+        ]:
+            page.press(Keys.ESCAPE + query)
+            self.assertEqual("".join(sorted(page.names())), names, query)
+
+    def test_a_drain_without_a_time_has_no_age(self):
+        cluster = self.cluster(5, in_trouble=False)
+        cluster.members[1].update(ready=False, since=None, tags={"drain": "disk"})
+        page = self.browser
+        page.open(cluster.address)
+        until(page.names, "the members are listed", page.text)
+        self.assertNotIn("ago", page.script("return document.querySelector('#counts').innerText"))
+
+    def test_all_tags_can_be_read_at_any_width(self):
+        cluster = self.cluster(5, in_trouble=False)
+        cluster.members[0]["tags"].update({f"key{number}": "value" * 3 for number in range(8)}, zone="x" * 150 + "END")
+        page = self.browser
+        for width in (360, 1280):
+            page.size(width, 800)
+            page.open(f"{cluster.address}?{width}")
+            until(page.names, "the members are listed", page.text)
+            self.assertLessEqual(page.box("#list", "END")["right"], page.script("return document.querySelector('#members').getBoundingClientRect().right"))
+            self.assertFalse(page.script("return [...document.querySelectorAll('td.tags')].some((cell) => cell.scrollWidth > cell.clientWidth)"))
+
     def test_a_member_that_was_unready_does_not_become_so(self):
         cluster = self.cluster(5, in_trouble=False)
         member = cluster.members[3]
@@ -400,12 +498,48 @@ class LargeTest(BrowserTest):
         until(lambda: member["name"] in self.browser.events(), "the change is an event", self.browser.events)
         self.assertIn(f"{member['name']} changed", self.browser.events())
 
-    def test_events_that_share_a_line_name_the_last_payload(self):
+    def show_events(self, events):
+        """Opens a page with these events, which are a second apart, and returns the lines, the oldest first."""
         cluster = self.cluster(5, in_trouble=False)
-        sent = large_cluster.stamp(60)
-        cluster.events = [{"event": "user", "name": "deploy", "payload": payload, "time": sent} for payload in ("v1", "v2")]
+        start = time.time() - len(events)
+        times = (time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(start + number)) for number in range(len(events)))
+        cluster.events = [{"event": "user", "name": "deploy", "time": at, **event} for event, at in zip(events, times, strict=True)]
+        cluster.events.append({"event": "isolation-over"})
         self.browser.open(cluster.address)
-        until(lambda: "deploy \u00d7 2, last payload: v2" in self.browser.events(), "the events share a line", self.browser.events)
+        until(lambda: "no longer isolated" in self.browser.events(), "all events are listed", self.browser.events)
+        return self.browser.event_lines()[:0:-1]
+
+    def test_each_event_of_a_burst_shows_its_payload_and_time(self):
+        lines = self.show_events([{"payload": "v1"}, {"payload": "v2"}])
+        times, _, texts = zip(*(line.partition(" event ") for line in lines), strict=True)
+        self.assertEqual(texts, ("deploy v1", "deploy v2"))
+        self.assertNotEqual(*times)
+
+    def test_members_that_share_a_line_each_show_their_time_and_reason(self):
+        drains = [{"event": "member-update", "members": [{"name": name, "tags": {"drain": reason}}]} for name, reason in [("a", "disk"), ("b", "fan")]]
+        self.assertRegex(self.show_events(drains)[0], r"2 members drained$")
+        self.browser.script("document.querySelector('#log summary').click()")
+        self.assertRegex(self.browser.event_lines()[1], r":(\d\d) a drained: disk .*:(?!\1)\d\d b drained: fan$")
+
+    def test_a_long_payload_is_shown_whole(self):
+        payload = "x" * 400 + "END"
+        self.assertIn(payload, self.show_events([{"payload": payload}])[0])
+
+    def test_a_binary_payload_shows_its_size_and_bytes(self):
+        lines = self.show_events([{"payload_base64": "/w=="}, {"payload_base64": "/wA="}])
+        self.assertEqual([line.partition("deploy ")[2] for line in lines], ["(1 byte, binary) ff", "(2 bytes, binary) ff 00"])
+
+    def test_right_to_left_text_keeps_its_place(self):
+        hebrew = "\u05e9\u05dc\u05d5\u05dd"
+        self.show_events([{"name": hebrew, "payload": "123"}, {"name": "\u2069\u202ename", "payload": "456"}])
+        for name, payload in [(hebrew, "123"), ("name", "456")]:
+            self.assertLess(self.browser.box("#log", name)["right"], self.browser.box("#log", payload)["left"], name)
+
+    def test_the_list_keeps_1024_sent_events_besides_those_of_members(self):
+        failure = {"event": "member-failed", "members": [{"name": "a", "tags": {}}]}
+        lines = self.show_events([failure, *({"name": f"n{number}", "payload": ""} for number in range(1030))])
+        self.assertEqual(len(lines), 1 + 1024)
+        self.assertRegex(" ".join(lines[:2]), r"a failed .* event n6$")
 
     def test_sites_are_counted_and_a_silent_one_is_named_once(self):
         cluster = self.cluster(60, sites=["fra", "nyc"], in_trouble=False)
