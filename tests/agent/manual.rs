@@ -28,9 +28,9 @@
 //! In docs/wan.md, real keys replace the placeholders `KEY` and `NEW_KEY`. The README has no directives; see
 //! [`readme`].
 //!
-//! docs/keys.md runs under a pseudo-terminal, so that it shows what people see. With
-//! `MANUAL_ON_TERMINAL=1` all documents do. Their output is then not compared, but no command may warn about its
-//! own flags.
+//! docs/keys.md runs under a pseudo-terminal, so that it shows what people see, and so does a block that shows the header
+//! of `fyrd members`. With `MANUAL_ON_TERMINAL=1` all documents do. Their output is then not compared, but no command may
+//! warn about its own flags.
 //!
 //! A document runs with `tests/run agent manual::NAME`, as root. To try its steps by hand, start hosts with
 //! `tests/hosts.sh up DIR 3 --names alpha,beta,gamma --network 10.0.0 --package "$(tests/deb)"`.
@@ -149,6 +149,14 @@ fn on_terminal(script: &str) -> String {
     )
 }
 
+/// True for the output of `fyrd members` on a terminal. A pipe gets no header.
+fn has_members_header(shown: &str) -> bool {
+    shown
+        .split_whitespace()
+        .take(4)
+        .eq(["NAME", "ADDRESS", "STATUS", "TAGS"])
+}
+
 fn run_step(hosts: &Hosts, step: &Step, output: Output) {
     match step {
         Step::Write {
@@ -181,6 +189,9 @@ fn run_step(hosts: &Hosts, step: &Step, output: Output) {
             let deadline = start + if *again { support::TIMEOUT } else { Duration::ZERO };
             loop {
                 let (succeeded, printed) = match output {
+                    _ if shown.as_deref().is_some_and(has_members_header) => {
+                        run_on(hosts, host, &on_terminal(script))
+                    }
                     Output::Pipe => run_on(hosts, host, script),
                     // A step that waits for some output needs the form that the document shows.
                     Output::ForcedTerminal if *again => run_on(hosts, host, script),
