@@ -63,8 +63,6 @@ pub struct Checks {
 struct Shared {
     /// The node's name.
     name: String,
-    /// The agent's RPC address, if commands do not find it by themselves.
-    rpc_address: Option<String>,
     /// The node's tags.
     tags: RefCell<Tags>,
     /// Counts first results and changes of state.
@@ -114,11 +112,10 @@ pub struct Report {
 
 impl Checks {
     /// Creates an empty set of checks for a node with this name and these tags.
-    pub fn new(name: String, rpc_address: Option<String>, tags: Tags) -> Checks {
+    pub fn new(name: String, tags: Tags) -> Checks {
         Checks {
             shared: Rc::new(Shared {
                 name,
-                rpc_address,
                 tags: RefCell::new(tags),
                 changes: watch::Sender::new(0),
                 is_booting: Cell::new(false),
@@ -304,9 +301,7 @@ impl Shared {
     /// The variables with this node's name, its tags and the agent's Unix socket. Event handlers also get the
     /// token of the RPC port, but checks do not.
     fn variables(&self) -> Vec<(String, String)> {
-        let mut variables = environment::node_variables(&self.name, &self.tags.borrow());
-        variables.extend(environment::rpc_addr_variable(self.rpc_address.as_deref()));
-        variables
+        environment::node_variables(&self.name, &self.tags.borrow())
     }
 }
 
@@ -471,7 +466,7 @@ mod tests {
             fall: 2,
             rise: 1,
         };
-        let checks = Checks::new("a".to_owned(), None, Tags::new());
+        let checks = Checks::new("a".to_owned(), Tags::new());
         checks.replace(vec![spec]);
         checks.first_results(TIMEOUT).await;
         checks
@@ -489,7 +484,7 @@ mod tests {
     async fn the_backoff_does_not_overflow_after_many_failures() {
         let directory = tempfile::tempdir().unwrap();
         let runs = directory.path().join("runs");
-        let checks = Checks::new("a".to_owned(), None, Tags::new());
+        let checks = Checks::new("a".to_owned(), Tags::new());
         checks.replace(vec![Spec {
             name: "web".to_owned(),
             command: format!("echo >>{0}; [ $(wc -l <{0}) -gt 70 ]", runs.display()),

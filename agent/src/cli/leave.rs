@@ -24,7 +24,7 @@ pub(super) fn define() -> Command {
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let flags = flags::parse(define(), words)?;
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        if let Some(name) = other_member(&mut client, flags.words()).await? {
+        if let Some(name) = other_name(&mut client, flags.words()).await? {
             let name = word(&name);
             let program = terminal.program();
             return Err(Failure::error(format!(
@@ -38,21 +38,12 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     })
 }
 
-/// Another member that one of the arguments names. As in Serf, all other arguments are ignored.
-async fn other_member(client: &mut Client, words: &[OsString]) -> Result<Option<String>, Failure> {
+/// The first argument that is neither empty nor the agent's own name.
+async fn other_name(client: &mut Client, words: &[OsString]) -> Result<Option<String>, Failure> {
     if words.is_empty() {
         return Ok(None);
     }
-    let own_name = rpc::own_name(client).await?;
-    let members = client
-        .counted_members(Default::default())
-        .await
-        .map_err(rpc::failed("Error leaving"))?;
-    let mut others = members
-        .all()
-        .map(|member| &member.name)
-        .filter(|name| Some(*name) != own_name.as_ref());
-    Ok(others
-        .find(|name| words.iter().any(|word| word == name.as_str()))
-        .cloned())
+    let own_name = rpc::own_name(client).await?.unwrap_or_default();
+    let other = words.iter().find(|word| !word.is_empty() && **word != *own_name);
+    Ok(other.map(|word| word.to_string_lossy().into_owned()))
 }

@@ -59,10 +59,14 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
     };
 
-    let flags = flags::parse_leading(define(), &words)?;
-    flags
-        .refuse_arguments(define, &words)
-        .map_err(|problem| Failure::error(format_for_stdout(Level::Err, &format!("error: {problem}"))))?;
+    // The package's upgrade shows only lines with this priority.
+    let refuse = |reason: String| Failure::error(format_for_stdout(Level::Err, &format!("error: {reason}")));
+    let flags = flags::parse_leading(define(), &words).map_err(|error| match error.line() {
+        Some(line) if main_pid.is_some() => refuse(line),
+        _ => error.into(),
+    })?;
+    let checked = flags.refuse_arguments(define, &words);
+    checked.map_err(|problem| refuse(problem.to_string()))?;
     if flags.is_set(SCHEMA_FLAG) {
         let text = serde_json::to_string_pretty(&schema()).map_err(|e| Failure::error(e.to_string()))?;
         terminal.line(text);

@@ -51,7 +51,7 @@ use super::directory::IgnoredFile;
 use super::once::OwnerView;
 use super::quorum::QuorumChecker;
 use super::spec::HandlerSpec;
-use crate::scripts::environment::RpcAccess;
+use crate::secret::Secret;
 use fyrd_core::serf::{Event, Member, MemberEventKind, NoAnswer, Tags};
 use fyrd_core::time::Time;
 use fyrd_runtime::blocking;
@@ -126,7 +126,7 @@ pub struct Handlers {
 struct Shared {
     node: Handle,
     node_name: String,
-    rpc_access: RpcAccess,
+    rpc_token: Option<Secret>,
     /// This node's tags, from the last member event about it.
     tags: RefCell<Tags>,
     /// The timeout for handlers that have none of their own (`handler_timeout`).
@@ -228,14 +228,14 @@ impl std::fmt::Display for HandlerStatistics {
 }
 
 impl Handlers {
-    /// Creates an empty set of handlers for the node `name`. `rpc_access` lets commands in scripts reach this
+    /// Creates an empty set of handlers for the node `name`. `rpc_token` lets commands in scripts reach this
     /// agent.
-    pub fn new(node: Handle, name: String, rpc_access: RpcAccess) -> Handlers {
+    pub fn new(node: Handle, name: String, rpc_token: Option<Secret>) -> Handlers {
         Handlers {
             shared: Rc::new(Shared {
                 node,
                 node_name: name,
-                rpc_access,
+                rpc_token,
                 tags: RefCell::default(),
                 default_timeout: Cell::new(None),
                 rejoin_timeout: REJOIN_TIMEOUT,

@@ -3,6 +3,7 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::sync::OnceLock;
 
 use fyrd_core::serf::Tags;
 
@@ -68,29 +69,10 @@ fn is_started_by_handler() -> bool {
     env::var_os("SERF_EVENT").is_some()
 }
 
-/// The address and token with which `fyrd` commands in event handlers, such as `fyrd tags`, reach this agent.
-#[derive(Debug, Default)]
-pub struct RpcAccess {
-    /// The agent's RPC address, if commands do not find it by themselves.
-    address: Option<String>,
-    /// The token that the agent created for its handlers.
-    token: Option<Secret>,
-}
-
-impl RpcAccess {
-    /// Takes the agent's RPC address if commands need it, and the token for handlers.
-    pub fn new(address: Option<String>, token: Option<Secret>) -> RpcAccess {
-        RpcAccess { address, token }
-    }
-
-    /// The variables for commands in event handlers.
-    pub fn variables(&self) -> impl Iterator<Item = (String, String)> {
-        let own = self.token.as_ref();
-        own.map(|token| (RPC_TOKEN_VARIABLE.to_owned(), token.expose().to_owned()))
-            .or_else(rpc_token_variable)
-            .into_iter()
-            .chain(rpc_addr_variable(self.address.as_deref()))
-    }
+/// `SERF_RPC_AUTH` for event handlers: the token that the agent has created for them, or else the one that it has inherited.
+pub(crate) fn handlers_token_variable(own: Option<&Secret>) -> Option<(String, String)> {
+    let own = own.map(|token| (RPC_TOKEN_VARIABLE.to_owned(), token.expose().to_owned()));
+    own.or_else(rpc_token_variable)
 }
 
 /// The agent's own `SERF_RPC_AUTH`, the token for its RPC port, if it is set. Event handlers inherit it, as
@@ -100,14 +82,21 @@ pub(crate) fn rpc_token_variable() -> Option<(String, String)> {
     Some((RPC_TOKEN_VARIABLE.to_string(), token))
 }
 
-/// `SERF_RPC_ADDR` with this address, unless the operator has set the variable. Without it, commands in scripts would
-/// act on the agent at the default address.
-pub(crate) fn rpc_addr_variable(address: Option<&str>) -> Option<(String, String)> {
+/// Like an inherited variable, this applies to all scripts of the process, and never changes.
+static RPC_ADDRESS: OnceLock<String> = OnceLock::new();
+
+/// Passes this address to all scripts as `SERF_RPC_ADDR`, unless the operator has set that variable. Without it, their
+/// commands would act on the agent at the default address.
+pub(crate) fn export_rpc_address(address: &str) {
     let is_set = env::var_os(RPC_ADDR_VARIABLE).is_some_and(|address| !address.is_empty());
-    if is_set && !is_started_by_handler() {
-        return None;
+    if !is_set || is_started_by_handler() {
+        RPC_ADDRESS.get_or_init(|| address.to_owned());
     }
-    Some((RPC_ADDR_VARIABLE.to_owned(), address?.to_owned()))
+}
+
+/// The variable from [`export_rpc_address`].
+pub(super) fn rpc_addr_variable() -> Option<(&'static str, &'static String)> {
+    Some((RPC_ADDR_VARIABLE, RPC_ADDRESS.get()?))
 }
 
 /// The variables with this node's name and current tags.

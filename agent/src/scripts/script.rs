@@ -415,6 +415,7 @@ impl RunningScript {
         for own in environment::withheld_variables() {
             command.env_remove(own);
         }
+        command.envs(environment::rpc_addr_variable());
 
         // Write the input into the pipe before the script starts. Otherwise a script that outlives the agent
         // could mistake partial input for the whole. Only input that does not fit is written later, by

@@ -104,6 +104,17 @@ impl DefaultSnapshots {
         self.own().find(|path| path.is_symlink() && !is_used(path))
     }
 
+    /// The link that a move to this path has left, under whatever name. The path need not exist.
+    pub fn find_link_to(&self, path: &Path) -> Option<PathBuf> {
+        let path = std::path::absolute(path).ok()?;
+        let existing = files::nearest_existing(&path);
+        let real = existing
+            .canonicalize()
+            .ok()?
+            .join(path.strip_prefix(existing).ok()?);
+        with_prefix(&self.root, "").find(|link| link.read_link().is_ok_and(|target| target == real))
+    }
+
     /// The snapshot for these keys that an agent with another name has last used at this bind address.
     ///
     /// # Errors

@@ -107,6 +107,8 @@ fn commands_refuse_what_they_would_ignore_and_do_nothing() {
         (&["tags", "-set", "a=b", "c=d"][..], "'c=d' is not a flag"),
         (&["members", "alive"], "'alive' is not a flag"),
         (&["info", "json"], "'json' is not a flag"),
+        (&["info", "-rpc-auth=", "token"], "argument 3 is not a flag"),
+        (&["leave", "nosuchhost"], "would stop the local agent"),
         (&["keys", &install, "now"], "'now' is not a flag"),
         (&["query", "restart", "-node=web1"], "-node follows an argument"),
         (

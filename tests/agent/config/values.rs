@@ -79,10 +79,13 @@ fn a_handler_never_runs_without_the_condition_in_its_file() {
             "user-e",
             b"#!/bin/sh\n# fyrd-at: role=db\n# fyrd-at: role=web\necho twice >>ran\n",
         ),
+        ("user-a.2", b"#!/bin/sh\n# fyrd-at role = db # only there\necho spaces >>ran\n"),
+        ("user-a.3", b"#!/bin/sh\n# fyrd-once\necho bare >>ran\n"),
+        ("user-a.4", b"#!/bin/sh\n# fyrd at: role=db\necho hyphen >>ran\n"),
         ("user-f", b"\xef\xbb\xbf# fyrd-at: role=web\necho mine >>ran\n"),
         (
             "user-g",
-            b"#!/bin/sh\n# Z\xfcrich\n# fyrd-at: role=web\necho legacy >>ran\n# fyrd-once would be wrong\n",
+            b"#!/bin/sh\n# Z\xfcrich\n# fyrd-at: role=web\necho legacy >>ran\n# fyrd-once would be wrong\n# # fyrd-of: a=b\n",
         ),
     ]);
     for event in ["a", "b", "c", "d", "e", "f", "g"] {
@@ -118,6 +121,19 @@ fn handlers_get_the_address_of_their_own_agent_unless_the_operator_sets_one() {
     assert!(
         given.iter().all(|line| variables.contains(&line.to_string())),
         "{variables:?}"
+    );
+}
+
+#[test]
+fn the_command_of_a_template_gets_the_address_of_its_agent() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .with_file("names.j2", "names")
+        .arg("-template=names.j2:names:echo \"$SERF_RPC_ADDR\" >address")
+        .start();
+    until("the command has run", || !agent.lines("address").is_empty());
+    assert_eq!(
+        agent.lines("address"),
+        [format!("127.0.0.1:{}", agent.rpc_port())]
     );
 }
 

@@ -177,6 +177,7 @@ fn assert_refused_while_moved_is_missing(agent: &mut Agent) {
         (flags(KEY_32, &[]), "mount its volume"),
         (flags(KEY_32, &["-snapshot=moved"]), "mount its volume"),
         (flags(KEY_32, &["-snapshot=other"]), "mount its volume"),
+        (vec!["-snapshot=moved".to_owned()], "mount its volume"),
         (Vec::new(), "this agent has no key"),
     ] {
         agent.set_args(args);
@@ -186,6 +187,18 @@ fn assert_refused_while_moved_is_missing(agent: &mut Agent) {
     fs::rename(agent.file("unmounted"), agent.file("moved")).unwrap();
     agent.set_args(flags(KEY_32, &["-snapshot=moved"]));
     agent.restart();
+}
+
+#[test]
+fn a_missing_snapshot_is_noticed_after_a_rename_that_follows_its_move() {
+    let mut agent = plain("a").start();
+    restart_with(&mut agent, KEY_32, &["-snapshot=moved"]);
+    stop(&mut agent, "TERM");
+
+    agent.rename("b");
+    fs::rename(agent.file("moved"), agent.file("unmounted")).unwrap();
+    let exit = agent.try_restart().unwrap_err();
+    assert!(exit.output.contains("mount its volume"), "{exit:?}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use clap::{Arg, Command};
 use fyrd_runtime::problem::Problem;
 
-use super::{FlagError, Flags, find, powershell};
+use super::{FlagError, Flags, SECRET_FLAGS, find, powershell};
 use crate::daemon::config::options::{PLAINTEXT_ADVICE, may_provide_key};
 use crate::look_alike::{is_typographic, strip_dashes};
 
@@ -29,7 +29,14 @@ impl Flags {
 
         let before = &line[..line.len() - self.words.len()];
         let first = &self.words[0];
-        let mut message = format!("{} is not a flag", describe(first, before.len()));
+        let follows_secret = self
+            .given
+            .last()
+            .is_some_and(|(name, _)| SECRET_FLAGS.contains(&&**name));
+        let mut message = match quotable(first) {
+            Some(word) if !follows_secret => format!("'{word}' is not a flag"),
+            _ => format!("argument {} is not a flag", before.len() + 1),
+        };
         let command = define();
         if let Some(lost) = self.words.iter().find_map(|word| intended_flag(&command, word)) {
             message += &format!(", so -{lost} would be ignored");
@@ -70,18 +77,15 @@ fn intended_flag<'a>(command: &'a Command, word: &OsStr) -> Option<&'a str> {
     find(command, flag.as_ref())?.get_long()
 }
 
-/// Quotes an argument, or names its position if it could be a key.
-fn describe(word: &OsStr, index: usize) -> String {
+/// The argument, unless it is empty or could be a key.
+fn quotable(word: &OsStr) -> Option<&str> {
     /// The length of 16 bytes in base64, without padding.
     const KEY_CHARS_MIN: usize = 22;
 
-    let word = word.to_string_lossy();
     // Part of a key can be short, but base64 has many capital letters.
-    if word.is_empty() || word.len() >= KEY_CHARS_MIN || word.contains(char::is_uppercase) {
-        format!("argument {}", index + 1)
-    } else {
-        format!("'{word}'")
-    }
+    let is_harmless =
+        |word: &&str| (1..KEY_CHARS_MIN).contains(&word.len()) && !word.contains(char::is_uppercase);
+    word.to_str().filter(is_harmless)
 }
 
 fn advice(previous: Option<&OsString>, word: &OsStr) -> String {

@@ -27,9 +27,8 @@ pub(super) fn define() -> Command {
         .about("List the members of the cluster")
         .long_about(
             "List the name, address, status and tags of each member that the agent knows.\n\n\
-             Filters are regular expressions that must match the whole value. Put alternatives in \
-             parentheses, as in -name='(web1|web2)'. Without them, the filter would also match web10, as it \
-             does in Serf.\n\n\
+             Filters are regular expressions that must match the whole value. Serf's agent needs parentheses \
+             around alternatives, as in -name='(web1|web2)', or it also lists web10.\n\n\
              With -long, the agent queries the members and adds these columns:\n\n\
              SINCE\tHow long the member has had its current status.\n\
              VERSION\tThe member's Fyrd version.\n\

@@ -12,7 +12,7 @@ use crate::accounts::{ROOT_ID, group_name};
 /// group causes no warning, because files of root are often made readable for the service's group.
 pub fn world_readable_warning(path: &str) -> Option<String> {
     let file = fs::metadata(path).ok()?;
-    if file.mode() & OTHERS_READ == 0 {
+    if !file.is_file() || file.mode() & OTHERS_READ == 0 {
         return None;
     }
     let advice = match group_needing_access(path, file.uid()) {

@@ -11,7 +11,6 @@ use tracing::warn;
 use super::boot;
 use super::signals::Signals;
 use crate::checks::Checks;
-use crate::daemon::servers::admin_socket;
 use crate::daemon::setup::Setup;
 use crate::daemon::tags::layers::set_or_remove;
 use crate::daemon::tags::readiness::{
@@ -37,8 +36,7 @@ pub(super) async fn start(
     restore_drain(setup)?;
 
     let NodeConfig { name, tags, .. } = &mut setup.driver.endpoint.node;
-    let rpc_address = admin_socket::address_for_scripts(&setup.options);
-    let checks = Checks::new(name.clone(), rpc_address, tags.clone());
+    let checks = Checks::new(name.clone(), tags.clone());
     let specs = std::mem::take(&mut setup.reloadable.checks);
     boot::wait_for_web_servers(&checks, check_room_for_unready(tags));
     if specs.is_empty() && !checks.is_booting() {

@@ -5,6 +5,7 @@ use crate::daemon::config::options::Options;
 use crate::go;
 use crate::listen::HAS_USER_LOOKUP;
 use crate::rpc::dial::{ADMIN_SOCKET, DEFAULT_ADDRESS, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX};
+use crate::scripts::environment;
 use crate::secret::Secret;
 use fyrd_keys::Key;
 use fyrd_runtime::address;
@@ -18,12 +19,14 @@ pub(crate) fn socket_path(options: &Options) -> Option<String> {
     (!socket.is_empty() && socket != path(&options.rpc_addr)).then_some(socket)
 }
 
-/// The RPC address to pass to scripts. `None` if commands find this agent by themselves: at the system's admin socket,
-/// or at the default address.
-pub(crate) fn address_for_scripts(options: &Options) -> Option<String> {
+/// Gives scripts the RPC address, unless commands find this agent by themselves: at the system's admin socket, or at the
+/// default address.
+pub(crate) fn export_address(options: &Options) {
     let is_system_socket = |path: String| [ADMIN_SOCKET, SYSTEM_ADMIN_SOCKET].contains(&&*path);
     let is_found = options.rpc_addr == DEFAULT_ADDRESS || socket_path(options).is_some_and(is_system_socket);
-    (!is_found).then(|| options.rpc_addr.clone())
+    if !is_found {
+        environment::export_rpc_address(&options.rpc_addr);
+    }
 }
 
 /// Creates an RPC token for event handlers. They cannot always use the admin socket, because they may run

@@ -54,6 +54,13 @@ impl Plan {
         let snapshots = state_directory().map(|state| DefaultSnapshots::new(&state, node, binding(setup)));
         let keys = setup.driver.endpoint.keyring.as_ref();
 
+        if let (Some(path), Ok(snapshots)) = (&setup.snapshot, &snapshots)
+            && snapshot::is_vacant(path)
+            && let Some(link) = snapshots.find_link_to(path)
+        {
+            return Err(broken_link_error(&link));
+        }
+
         let plan = if setup.options.has_snapshot_setting() {
             Plan::configured(setup.snapshot.clone(), snapshots.ok().zip(keys))?
         } else if let Some(keys) = keys {
@@ -282,12 +289,7 @@ fn find_own(snapshots: &DefaultSnapshots, keys: &Keyring) -> Result<Option<PathB
     if found.is_none()
         && let Some(link) = snapshots.find_broken_link()
     {
-        return Err(format!(
-            "the snapshot was moved, but the link {} leads to none; mount its volume, or delete the link to \
-                 start as a new member",
-            link.display()
-        )
-        .into());
+        return Err(broken_link_error(&link));
     }
     Ok(found)
 }
@@ -295,6 +297,15 @@ fn find_own(snapshots: &DefaultSnapshots, keys: &Keyring) -> Result<Option<PathB
 fn find_renamed(snapshots: &DefaultSnapshots, keys: &Keyring) -> Result<Option<PathBuf>, Problem> {
     let found = snapshots.find_under_other_name(keys);
     found.map_err(|error| error.to_string().into())
+}
+
+fn broken_link_error(link: &Path) -> Problem {
+    format!(
+        "the snapshot was moved, but the link {} leads to none; mount its volume, or delete the link to start as a \
+         new member",
+        link.display()
+    )
+    .into()
 }
 
 fn lost_key_error(snapshot: &Path) -> Problem {

@@ -97,13 +97,16 @@ fn key_and_value(comment: &str) -> Option<(&str, &str)> {
 fn intended_key(line: &str, is_comment: bool) -> Option<(String, bool)> {
     static LINE: LazyLock<Regex> = LazyLock::new(|| {
         pattern(&format!(
-            r"(?i)^\W*(?:rem\s+)?fyrd([-_]|{PASTED_DASH})(on|of|at|once|timeout)\s*([:=]|\s\w.*)"
+            r"(?i)^\W*(?:rem\s+)?fyrd([-_ ]|{PASTED_DASH})(on|of|at|once|timeout)\s*([:=]|\s\w.*|$)"
         ))
     });
     let (_, [mark, key, rest]) = LINE.captures(line)?.extract();
+    let has_value = rest.contains('=') || rest.split_whitespace().count() <= 1;
     // Outside a comment, a name such as `fyrd_on` may be a variable of the script.
     let is_variable = mark == "_" && !is_comment;
-    (!is_variable).then(|| (key.to_lowercase(), rest.split_whitespace().count() == 1))
+    let is_sentence = mark == " " && rest != ":";
+    let is_commented_out = line.trim_start().starts_with("# #");
+    (!is_variable && !is_sentence && !is_commented_out).then(|| (key.to_lowercase(), has_value))
 }
 
 /// The text of a comment line in the usual script languages. `None` for a line of code.

@@ -15,6 +15,7 @@ use super::{Handler, LOGGED_OUTPUT_MAX_BYTES, Shared, increment};
 use crate::events::environment;
 use crate::events::filter::event_kind_name;
 use crate::events::once::{Owner, OwnerView};
+use crate::scripts::environment::handlers_token_variable;
 use crate::scripts::script::{self, Failure, Outcome, OutputLimit, Script};
 use crate::scripts::survivor;
 use crate::scripts::tmpdir;
@@ -162,7 +163,8 @@ impl Handler {
         let command = self.spec.script.as_str();
         // Read at the start of the script, because the tags may have changed while the event waited.
         let mut variables = environment::variables(event, &shared.node_name, &shared.tags.borrow());
-        variables.extend(shared.rpc_access.variables().chain(tmpdir::variable()));
+        variables.extend(handlers_token_variable(shared.rpc_token.as_ref()));
+        variables.extend(tmpdir::variable());
         let script = Script {
             command,
             shell: self.spec.shell,

@@ -13,7 +13,6 @@ use super::stored::handler_id;
 use super::{Handlers, Order, Readiness};
 use crate::events::spec::HandlerSpec;
 use crate::events::test_node::TestNode;
-use crate::scripts::environment::RpcAccess;
 use crate::scripts::shell::{Shell, quoted};
 use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, RawAddr, Tags};
 use fyrd_runtime::snapshot::{Restored, Run, RunId, SnapshotConfig, Stage, Watch};
@@ -54,7 +53,7 @@ impl TestHost {
         });
         let node = node.await;
 
-        let mut handlers = Handlers::new(node.handle.clone(), name.to_owned(), RpcAccess::default());
+        let mut handlers = Handlers::new(node.handle.clone(), name.to_owned(), None);
         if cluster == ClusterState::Unreachable {
             Rc::get_mut(&mut handlers.shared).unwrap().rejoin_timeout = Duration::from_millis(10);
         }

@@ -109,6 +109,7 @@ async fn open_components(
         () = signals.wait_for_stop(|| reload.request()) => return Ok(None),
     }
 
+    crate::daemon::servers::admin_socket::export_address(&setup.options);
     let placement = plan.apply(setup).map_err(snapshot_error)?;
     setup.snapshot.clone_from(&placement.path);
     let config = setup

@@ -13,7 +13,6 @@ use crate::daemon::tags::OwnTags;
 use crate::daemon::{Agent, AgentState, telemetry};
 use crate::events::handlers::Handlers;
 use crate::rpc::server;
-use crate::scripts::environment::RpcAccess;
 use fyrd_core::endpoint::NatMode;
 use fyrd_runtime::clock;
 use fyrd_runtime::instance::Instance;
@@ -32,11 +31,7 @@ pub(super) fn create_agent(
 
     let token = admin_socket::socket_path(options).map(|_| admin_socket::generate_handlers_token());
     let token = token.transpose()?;
-    let handlers = Handlers::new(
-        driver.clone(),
-        setup.node().name.clone(),
-        RpcAccess::new(admin_socket::address_for_scripts(options), token.clone()),
-    );
+    let handlers = Handlers::new(driver.clone(), setup.node().name.clone(), token.clone());
     handlers.replace_configured(
         std::mem::take(&mut setup.reloadable.handlers),
         setup.reloadable.handler_order,
