@@ -433,26 +433,30 @@ pub fn replace_bytes(path: &Path, access: Access, bytes: &[u8]) -> Result<(), Re
     })
 }
 
-/// Overwrites a file. If that fails, the old content is written back.
 fn write_in_place(target: &Path, access: Access, bytes: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new().read(true).write(true).open(target)?;
-    let mut old = Zeroizing::new(Vec::with_capacity(file.metadata()?.len() as usize + 1));
-    file.read_to_end(&mut old)?;
+    let file = OpenOptions::new().read(true).write(true).open(target)?;
     if access == Access::Owner {
         let _ = close_to_others(&file);
     }
-    let written = overwrite(&mut file, bytes);
-    if written.is_err() {
-        let _ = overwrite(&mut file, &old);
-    }
-    written
+    overwrite(file, bytes)
 }
 
-fn overwrite(file: &mut File, bytes: &[u8]) -> io::Result<()> {
-    file.rewind()?;
-    file.write_all(bytes)?;
-    file.set_len(bytes.len() as u64)?;
-    file.sync_all()
+/// Overwrites a file that is open for reading and writing. If that fails, the old content is written back.
+pub fn overwrite(mut file: File, bytes: &[u8]) -> io::Result<()> {
+    let mut old = Zeroizing::new(Vec::with_capacity(file.metadata()?.len() as usize + 1));
+    file.read_to_end(&mut old)?;
+
+    let mut write = |bytes: &[u8]| {
+        file.rewind()?;
+        file.write_all(bytes)?;
+        file.set_len(bytes.len() as u64)?;
+        file.sync_all()
+    };
+    let written = write(bytes);
+    if written.is_err() {
+        let _ = write(&old);
+    }
+    written
 }
 
 /// Takes the rights of all other users away. This fails if the file belongs to another user.

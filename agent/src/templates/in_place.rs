@@ -1,7 +1,7 @@
 //! Overwrites an output file whose owner or group the agent may not give to a new file.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read, Seek, Write};
+use std::io;
 use std::path::Path;
 
 /// Opens a file for [`overwrite`], and gives it these permissions before it gets the new text.
@@ -14,23 +14,9 @@ pub(super) fn open(path: &Path, permissions: Permissions) -> io::Result<File> {
     Ok(file)
 }
 
-/// Replaces the content of a file with that of `source`. If that fails, the old content is written back.
-pub(super) fn overwrite(mut file: File, source: &Path) -> io::Result<()> {
-    let new = fs::read(source)?;
-    let mut old = Vec::new();
-    file.read_to_end(&mut old)?;
-
-    let mut write = |bytes: &[u8]| {
-        file.rewind()?;
-        file.write_all(bytes)?;
-        file.set_len(bytes.len() as u64)?;
-        file.sync_all()
-    };
-    let written = write(&new);
-    if written.is_err() {
-        let _ = write(&old);
-    }
-    written
+/// Replaces the content of a file with that of `source`.
+pub(super) fn overwrite(file: File, source: &Path) -> io::Result<()> {
+    fyrd_keys::replace::overwrite(file, &fs::read(source)?)
 }
 
 /// Makes a file with a mode such as 440 writable. This fails unless the agent owns it.
