@@ -110,6 +110,29 @@ fn a_branch_that_the_origin_has_deleted_is_not_deployed() {
 
 #[test]
 #[ignore = "tools"]
+fn a_tag_that_the_origin_has_deleted_is_deployed_until_a_branch_takes_its_name() {
+    let site = Repositories::new();
+    site.commit("second", "git tag -d v1");
+    site.assert_deploys("v1", "v1");
+    site.run("git -C origin branch v1").success();
+    site.assert_deploys("v1", "second");
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_deploy_fails_if_the_origin_cannot_tell_whether_it_still_has_the_tag() {
+    let site = Repositories::new();
+    site.commit("second", "git branch v1");
+    site.wrap(
+        "git",
+        r#"[ "$1" != ls-remote ] || { echo offline >&2; exit 1; }; exec "$real" "$@""#,
+    );
+    site.assert_fails("v1", "offline");
+    site.assert_deploys("main", "second");
+}
+
+#[test]
+#[ignore = "tools"]
 fn a_moved_tag_is_deployed_at_its_new_commit() {
     let site = Repositories::new();
     site.commit("second", "git tag -f v1");
@@ -249,4 +272,55 @@ fn a_submodule_is_deployed_at_the_commit_that_the_version_names() {
 
     site.assert_deploys("v3", "v3");
     site.run("grep new site/library/page").success();
+}
+
+/// The version `v2` adds the submodule `library`, which the clone does not have yet.
+fn with_new_submodule() -> Repositories {
+    let site = Repositories::new();
+    site.run("git clone -q origin library; cd origin; git submodule -q add ../library")
+        .success();
+    // The clone's URL ends in "/.", which would make "../library" the checkout inside the origin.
+    site.commit("v2", r#"git tag v2; git -C ../site remote set-url origin "$PWD""#);
+    site
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_new_submodule_is_deployed_and_does_not_prevent_a_rollback() {
+    let site = with_new_submodule();
+    for _ in 0..2 {
+        site.assert_deploys("v2", "v2");
+        site.run("grep v1 site/library/page").success();
+        site.assert_deploys("v1", "v1");
+    }
+}
+
+#[test]
+#[ignore = "tools"]
+fn an_unreachable_submodule_fails_the_deploy_until_a_version_corrects_its_url() {
+    let site = with_new_submodule();
+    site.run("mv library moved").success();
+    site.assert_fails("v2", "a submodule cannot be updated");
+
+    site.run("git -C origin submodule -q set-url library ../moved")
+        .success();
+    site.commit("v3", "git tag v3");
+    site.assert_deploys("v3", "v3");
+    site.run("grep v1 site/library/page").success();
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_submodule_that_a_failed_deploy_has_left_empty_is_not_reported_as_deployed() {
+    let site = with_new_submodule();
+    site.run("git -C origin/library commit -q --allow-empty -m unpushed")
+        .success();
+    site.commit("v3", "git tag v3");
+    site.assert_fails("v3", "a submodule cannot be updated");
+
+    site.assert_fails("v2", "a submodule differs");
+    site.run("git -C site submodule foreach --recursive git reset --hard")
+        .success();
+    site.assert_deploys("v2", "v2");
+    site.run("grep v1 site/library/page").success();
 }

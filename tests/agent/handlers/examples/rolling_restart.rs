@@ -67,6 +67,51 @@ fn hosts_with_numbers_as_names_are_all_restarted() {
 }
 
 #[test]
+fn a_first_host_that_was_off_does_not_begin_the_chain_again_but_begins_the_next() {
+    let a = start(web_host("a").args(["-snapshot=snapshot", "-rejoin"]));
+    let [b, c] = ["b", "c"].map(|name| start(web_host(name).join(&a)));
+    let mut hosts = [a, b, c];
+    wait_all_alive(&hosts.each_ref());
+    hosts[0].cli(&["leave"]).success();
+    hosts[0].wait_for_exit();
+    until("the others have seen the leave", || {
+        let has_left = |host: &Agent| host.statuses().is_ok_and(|statuses| statuses["a"] != "alive");
+        hosts[1..].iter().all(has_left)
+    });
+    roll(&hosts[1..]);
+
+    hosts[0].restart();
+    until("the first host has decided", || {
+        hosts[0].read("output").contains("another host has begun") || !hosts[0].read("calls").is_empty()
+    });
+    assert_eq!(hosts[0].read("calls"), "");
+    assert_eq!(hosts.each_ref().map(has_restarted), [false, true, true]);
+
+    wait_all_alive(&hosts.each_ref());
+    for host in &hosts {
+        host.write("calls", "");
+        host.write("output", "");
+    }
+    roll(&hosts);
+    assert_eq!(hosts.each_ref().map(has_restarted), [true; 3]);
+}
+
+#[test]
+fn a_first_host_that_was_off_begins_a_chain_that_no_other_host_has_begun() {
+    let mut hosts = [start(web_host("a").args(["-snapshot=snapshot", "-rejoin"]))];
+    let builder = AgentBuilder::new(Kind::Fyrd, "db").arg("-profile=local");
+    let sender = builder.join(&hosts[0]).start();
+    wait_all_alive(&[&hosts[0], &sender]);
+    hosts[0].cli(&["leave"]).success();
+    hosts[0].wait_for_exit();
+    sender.cli(&["event", "rolling-restart", "web"]).success();
+
+    hosts[0].restart();
+    until("the chain ends", || hosts[0].read("output").contains("last host"));
+    assert!(has_restarted(&hosts[0]));
+}
+
+#[test]
 fn a_host_that_an_operator_has_drained_is_skipped_and_stays_drained() {
     let hosts = cluster(["a", "b", "c"]);
     hosts[1].cli(&["tags", "-set=drain=no disk"]).success();
@@ -151,8 +196,7 @@ fn a_rolling_restart_fails_if_the_members_or_their_tags_cannot_be_listed() {
         hosts[0].write("fyrd-hook", &format!("case $2 in {flag}*) exit 1 ;; esac"));
 
         hosts[0].cli(&["event", "rolling-restart", "web"]).success();
-        until("the handler exits", || !hosts[0].read("codes").is_empty());
-        assert_eq!(hosts[0].read("codes"), "1\n");
+        until("the handler fails", || hosts[0].read("codes").ends_with("1\n"));
         assert!(hosts[0].read("output").contains(error));
         assert_eq!(hosts[0].read("calls"), "");
     });
