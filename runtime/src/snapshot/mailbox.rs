@@ -64,7 +64,7 @@ pub(super) struct PendingWrite {
     pub overflowed: bool,
     /// The number of the last commit that the thread has taken.
     pub taken_commit: u64,
-    /// True if the thread should retry a failed disk without waiting for the backoff.
+    /// True if the thread should retry a failed disk without waiting for the next regular attempt.
     pub retry_now: bool,
     /// True once the thread has been told to stop.
     pub is_stopping: bool,

@@ -29,11 +29,9 @@ use fyrd_core::time::Time;
 /// The minimum time between two flushes, unless an outgoing message waits for one.
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The initial delay before a failed disk is retried.
-const MIN_DISK_BACKOFF: Duration = Duration::from_secs(1);
-
-/// The maximum delay before a failed disk is retried. The delay doubles with each failure.
-const MAX_DISK_BACKOFF: Duration = Duration::from_secs(60);
+/// The pause before a failed disk is retried. It is short, because a crash in this time repeats every event since the
+/// failure.
+const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The minimum time between two log lines about the same failure.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -109,9 +107,6 @@ pub(super) struct Worker {
     serial: u64,
     /// The time of the next attempt after a failure.
     retry_at: Instant,
-    /// The delay before the next retry. Each failure doubles it before using it, so it starts at half the
-    /// minimum.
-    backoff: Duration,
     /// True if the node's full state has been requested, but has not arrived yet.
     awaits_full_state: bool,
     /// The earliest time for the next write that is not urgent.
@@ -148,7 +143,6 @@ impl Worker {
             disk: None,
             serial: 0,
             retry_at: now,
-            backoff: MIN_DISK_BACKOFF / 2,
             awaits_full_state: false,
             flush_at: now,
             check_files_at: now + FILE_CHECK_INTERVAL,
@@ -242,7 +236,6 @@ impl Worker {
         let now = Instant::now();
         self.flush_at = now + MIN_FLUSH_INTERVAL;
         self.check_files_at = now + FILE_CHECK_INTERVAL;
-        self.backoff = MIN_DISK_BACKOFF / 2;
         self.awaits_full_state = false;
 
         let failure = self.progress.borrow().failure.clone();
@@ -286,10 +279,13 @@ impl Worker {
 
     /// Handles a write error: closes the store, logs the error, and schedules a retry.
     fn fail(&mut self, error: &StorageError) {
-        self.backoff = (self.backoff * 2).min(MAX_DISK_BACKOFF);
         // If only a file was removed, the disk may be fine, so the next attempt follows at once.
         let is_gone = matches!(error, StorageError::FileLost(_)) && self.disk.is_some();
-        let wait = if is_gone { Duration::ZERO } else { self.backoff };
+        let wait = if is_gone {
+            Duration::ZERO
+        } else {
+            DISK_RETRY_INTERVAL
+        };
         self.retry_at = Instant::now() + wait;
         self.awaits_full_state = false;
         close(self.disk.take());
@@ -492,7 +488,7 @@ mod tests {
 
     /// The failure is logged and counted only once.
     #[test]
-    fn a_failing_disk_is_retried_with_exponential_backoff() {
+    fn a_failing_disk_is_retried_at_a_fixed_interval() {
         let mut fixture = Fixture::new();
         let mut failed = Instant::now();
         fixture.worker.fail(&disk_full_error());
@@ -501,11 +497,10 @@ mod tests {
         fs::remove_dir_all(&store).unwrap();
         fs::write(store, "").unwrap();
         let log_limit = fixture.worker.failure_log_limit.clone();
-        let mut pause = MIN_DISK_BACKOFF;
 
         for epoch in 2..10 {
-            assert_eq!(fixture.worker.backoff, pause);
-            assert!(fixture.worker.retry_at >= failed + pause);
+            assert!(fixture.worker.retry_at >= failed + DISK_RETRY_INTERVAL);
+            assert!(fixture.worker.retry_at <= Instant::now() + DISK_RETRY_INTERVAL);
             // Postpone the retry, so that it is not due even on a slow machine.
             fixture.worker.retry_at += Duration::from_secs(3600);
             fixture.worker.retry();
@@ -514,10 +509,8 @@ mod tests {
             assert_eq!(fixture.progress().epoch, epoch);
             failed = Instant::now();
             fixture.worker.write(&full_state_write(epoch, epoch));
-            pause = (pause * 2).min(MAX_DISK_BACKOFF);
         }
 
-        assert_eq!(pause, MAX_DISK_BACKOFF);
         assert_eq!(fixture.worker.failure_log_limit, log_limit);
         assert_eq!(fixture.progress().failures, 1);
     }
@@ -576,7 +569,7 @@ mod tests {
         let now = Instant::now();
         assert!(fixture.worker.retry_at <= now);
         fixture.worker.fail(&gone);
-        assert!(fixture.worker.retry_at >= now + MIN_DISK_BACKOFF);
+        assert!(fixture.worker.retry_at >= now + DISK_RETRY_INTERVAL);
     }
 
     #[test]

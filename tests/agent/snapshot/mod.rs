@@ -15,6 +15,7 @@ mod other_files;
 mod other_name;
 mod power_cuts;
 mod rejoin;
+mod retry;
 mod serf_format;
 mod stop;
 mod stop_or_retire;

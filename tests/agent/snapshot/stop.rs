@@ -12,7 +12,7 @@ echo "$payload" >>runs
 while [ "$payload" = slow ] && [ ! -e go ] && [ -e runs ]; do sleep 0.05; done
 "#;
 
-/// An agent that cannot save a new key, because a file has taken the place of its disk. Its next retry is a second
+/// An agent that cannot save a new key, because a file has taken the place of its disk. Its next retry is seconds
 /// away.
 fn with_failed_disk() -> Agent {
     let agent = AgentBuilder::new(Kind::Fyrd, "a")
