@@ -42,7 +42,8 @@ use fyrd_core::time::Time;
 pub struct Host {
     /// The configuration of the host's node. Each start gets another seed.
     pub config: NodeConfig,
-    /// All events that the node has reported, in order.
+    /// All events that the node has reported, in order. For the campaign, one that it has handled before its join is listed
+    /// only when it gets its Lamport time.
     pub events: Vec<(Time, Arc<Event>)>,
     /// The answers to commands, each with its time.
     pub answers: BTreeMap<CommandId, (Time, Answer)>,
@@ -389,7 +390,7 @@ impl Host {
     /// Ends the host's node without a leave.
     pub(super) fn crash(&mut self, net: &mut Net) {
         #[cfg(feature = "campaign")]
-        self.sent.note_crash();
+        self.note_crash();
         self.store.crash(net);
         if self.config.records {
             self.forgotten
@@ -430,6 +431,8 @@ impl Host {
             "only a host that is down can be scrapped"
         );
         self.store = Store::default();
+        #[cfg(feature = "campaign")]
+        self.sent.note_lost_snapshot();
         self.host_keys = None;
     }
 
@@ -532,6 +535,10 @@ impl Host {
                 net.trace
                     .note(net.now, "event", self.id.0, format!("{event:?}").as_bytes());
                 self.trace_thresholds(net);
+                #[cfg(feature = "campaign")]
+                if self.note_unstamped_delivery(net, &event) {
+                    return;
+                }
                 self.events.push((net.now, Arc::clone(&event)));
                 if let (Event::Query { ltime, id, .. }, Some(payload)) = (&*event, self.responder.clone()) {
                     let ltime = *ltime;
@@ -541,6 +548,8 @@ impl Host {
             }
             Effect::QueryUpdate(update) => self.updates.push((net.now, update)),
             Effect::Answer { id, answer } => {
+                #[cfg(feature = "campaign")]
+                self.note_answer(id, &answer);
                 let earlier = self.answers.insert(id, (net.now, answer));
                 assert!(earlier.is_none(), "{id:?} was answered twice");
             }
@@ -558,6 +567,9 @@ impl Host {
                 self.store.note(record);
             }
             Effect::Commit(commit) => {
+                // This can add to the events that the commit covers.
+                #[cfg(feature = "campaign")]
+                self.note_sent(net);
                 if self.store.take(net, self.id, commit, self.events.len()) {
                     // The caller carries out the effects.
                     self.pass_store_notifications(net);

@@ -70,11 +70,11 @@ echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/yes
 "#;
 
 /// Commands print these lines until the agent has joined.
-const PRE_JOIN_NOTICES: [&str; 3] = [
+const PRE_JOIN_NOTICES: [&str; 4] = [
     "Warning: the member list may be incomplete: no member of the last run has answered yet",
     "Warning: the member list may be incomplete: no seed has answered yet",
-    "Note: the event waits for the agent to join its cluster, for at most 60 s. If the agent crashes before that, \
-     the event is lost.",
+    "Note: the event waits for the agent to join its cluster. Its handlers on this host run within 60 s.",
+    "Warning: the agent has no working snapshot, so the event is lost if it stops before the join",
 ];
 
 /// A step parsed from a document's directives.

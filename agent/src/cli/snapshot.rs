@@ -132,6 +132,13 @@ fn export(terminal: &mut Terminal<'_>, flags: &Flags, path: &Path) -> Result<(),
             counted(snapshot.queued_runs, "queued handler run")
         ));
     }
+    if !snapshot.persisted.early_events.is_empty() {
+        terminal.help(&format!(
+            "Warning: skipping {} that this agent has not sent yet, because it had not joined its cluster; send them \
+             again\n",
+            counted(snapshot.persisted.early_events.len(), "user event")
+        ));
+    }
     if StoredKeyring::in_directory(path).exists() {
         terminal.help(
             "Warning: the cluster's keys have changed since this agent was configured, and Serf cannot read \
@@ -292,6 +299,7 @@ fn text(snapshot: &Snapshot) -> String {
         members,
         events,
         queries,
+        ..
     } = &snapshot.persisted;
     let kind = match snapshot.kind {
         Kind::Fyrd => "fyrd",

@@ -144,12 +144,18 @@ impl Endpoint {
         self.node.queue_events_until_joined(has_seeds);
     }
 
-    /// Sends all queued user events now, including those that wait for the join, which get their Lamport time
-    /// first.
+    /// Sends the queued user events now. Those that wait for a peer are left to the next run if the store works.
     #[doc(hidden)]
     pub fn flush_queued_events(&mut self, now: Time) {
         self.now = now;
         self.node.flush_queued_events(now);
+    }
+
+    /// Says that the following datagrams may have waited unread for up to `delay`, as during a slow start. Queries with a
+    /// shorter timeout are ignored. Set it back to zero once those datagrams are read.
+    #[doc(hidden)]
+    pub fn set_receive_delay(&mut self, delay: std::time::Duration) {
+        self.node.set_receive_delay(delay);
     }
 
     /// Handles the timers that are due. Call this at [`Endpoint::next_deadline`]; an earlier call does no harm.

@@ -1,5 +1,7 @@
 //! Executes user commands. Some of them complete only once their broadcast has been sent.
 
+use std::time::Duration;
+
 use tracing::warn;
 
 use super::leave::{Broadcast, Leave, Step};
@@ -38,9 +40,10 @@ impl Node {
         self.serf.queue_events_until_joined(has_seeds);
     }
 
-    /// Sends all queued user events now, including those that wait for the join.
+    /// Sends the queued user events now, except those that the snapshot keeps for the next run.
     pub(crate) fn flush_queued_events(&mut self, now: Time) {
-        self.serf.flush_queued_events(now);
+        self.serf
+            .flush_queued_events(now, self.output_hold.is_recording());
         self.swim.flush_events(&mut self.shared.at(now, &mut self.serf));
         self.finish_input(now);
     }
@@ -49,6 +52,16 @@ impl Node {
     #[doc(hidden)]
     pub fn events_awaiting_join_count(&self) -> usize {
         self.serf.events_awaiting_join_count()
+    }
+
+    /// The number of the last run's waiting events that were dropped, because they may be another cluster's.
+    #[doc(hidden)]
+    pub fn dropped_early_event_count(&self) -> usize {
+        self.serf.dropped_early_event_count()
+    }
+
+    pub(crate) fn set_receive_delay(&mut self, delay: Duration) {
+        self.serf.set_receive_delay(delay);
     }
 
     pub(super) fn start_command(&mut self, now: Time, id: CommandId, command: Command) {
@@ -71,11 +84,7 @@ impl Node {
                 name,
                 payload,
                 coalesce,
-            } => {
-                self.serf.send_early_events(now);
-                let sent = self.serf.user_event(&name, &payload, coalesce);
-                self.answer_command(id, sent.map_or_else(Answer::Failed, |()| Answer::Done));
-            }
+            } => self.send_user_event(now, id, &name, &payload, coalesce),
             Command::Query(_) | Command::Ask { .. } | Command::Keys { .. } if !self.supports_queries() => {
                 self.answer_command(id, Answer::Failed("Feature not supported".to_owned()));
             }
@@ -96,6 +105,20 @@ impl Node {
                 let sent = self.serf.respond((ltime, query), &payload);
                 self.answer_command(id, sent.map_or_else(Answer::Failed, |()| Answer::Done));
             }
+        }
+    }
+
+    fn send_user_event(&mut self, now: Time, id: CommandId, name: &str, payload: &[u8], coalesce: bool) {
+        self.serf.send_early_events(now);
+        let waiting = self.serf.events_awaiting_join_count();
+        if let Err(reason) = self.serf.user_event(name, payload, coalesce) {
+            self.answer_command(id, Answer::Failed(reason));
+        } else if self.serf.events_awaiting_join_count() > waiting {
+            // The event's record has not reached the hold yet, which would take the last commit for the current one.
+            self.output_hold.request_commit(now);
+            self.output_hold.complete_when_stored(id);
+        } else {
+            self.answer_command(id, Answer::Done);
         }
     }
 
@@ -139,6 +162,8 @@ impl Node {
             .gateway_mut()
             .send_away(&mut self.shared.at(now, &mut self.serf), true);
         self.swim.begin_leave(&mut self.shared.at(now, &mut self.serf));
+        self.serf
+            .flush_queued_events(now, self.output_hold.is_recording());
         if self.serf.is_losing_name_vote() {
             self.leave_unannounced(now, command);
             return;

@@ -203,7 +203,7 @@ impl OutputHold {
     /// A commit covers the records since the last commit. Without new records, it repeats the last number and
     /// only requests an immediate flush, because output has begun to wait for that commit.
     pub fn poll_commit(&mut self) -> Option<Effect> {
-        if !self.has_store || self.disk == DiskState::Failed {
+        if !self.is_recording() {
             return None;
         }
         let hurry = self.last_awaited_commit() > self.last_urgent_commit
@@ -314,6 +314,11 @@ impl OutputHold {
         self.streams.iter().any(is_it)
     }
 
+    /// Returns true if the node has a store that accepts records.
+    pub fn is_recording(&self) -> bool {
+        self.has_store && self.disk != DiskState::Failed
+    }
+
     /// Returns true if the disk keeps up and every clock value that was sent is stored, so a restart cannot
     /// lose one.
     pub fn are_sent_clocks_stored(&self) -> bool {
@@ -324,8 +329,11 @@ impl OutputHold {
 
     /// The time when [`OutputHold::update_after_input`] must be called again.
     pub fn deadline(&self) -> Option<Time> {
-        let can_commit = self.has_store && self.disk != DiskState::Failed;
-        let commit = if can_commit { self.deferred.due() } else { None };
+        let commit = if self.is_recording() {
+            self.deferred.due()
+        } else {
+            None
+        };
         commit.into_iter().chain(self.hold_deadline()).min()
     }
 

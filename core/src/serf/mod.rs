@@ -60,6 +60,7 @@ pub use types::{memory, *};
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -125,7 +126,7 @@ enum Timer {
     CheckQueues,
     /// Stop waiting for missing events, and deliver the later ones that were held.
     EventGap,
-    /// Send the user events whose wait for the first join has timed out.
+    /// Send or locally deliver the user events whose wait for the first join has timed out.
     EarlyEvents,
     /// Gossip the next of this node's user events that an outage or the first join has delayed.
     DelayedEvents,
@@ -212,9 +213,8 @@ impl Serf {
     /// Queues user events until the first join, if the node expects one. See
     /// [`Endpoint::queue_events_until_joined`](crate::endpoint::Endpoint::queue_events_until_joined).
     pub(crate) fn queue_events_until_joined(&mut self, has_seeds: bool) {
-        if (has_seeds || self.dialer.is_rejoining) && self.cx.is_repair_enabled() {
-            self.events.start_queueing(self.cx.now);
-        }
+        let expects_join = (has_seeds || self.dialer.is_rejoining) && self.cx.is_repair_enabled();
+        self.events.start_queueing(expects_join);
     }
 
     /// Sends the user events that were queued until the first join, if that wait is over. Call this after
@@ -226,6 +226,10 @@ impl Serf {
             // A node that has completed a push/pull and is still alone has joined its own address.
             is_first_node_of_cluster: !self.dialer.is_rejoining
                 && (self.is_seed() || self.members.has_completed_push_pull()),
+            // A leave drops the seeds. A user who joins the node to its own address gives up its former members.
+            expects_peer: self.cx.is_leaving
+                || self.dialer.has_hosts_to_join()
+                || (self.dialer.is_rejoining && !self.members.has_completed_push_pull()),
             has_attempt_ended: self.dialer.has_join_attempt_ended(),
         };
         self.events.update_join_progress(now, progress);
@@ -235,9 +239,10 @@ impl Serf {
         }
     }
 
-    /// Moves all of this node's pending user events to the gossip queue, because the node is about to stop.
-    pub(crate) fn flush_queued_events(&mut self, now: Time) {
-        self.events.stop_waiting_for_join();
+    /// Moves this node's pending user events to the gossip queue, because the node is about to stop. Those that wait for a
+    /// peer stay in the snapshot, if that `is_recording`.
+    pub(crate) fn flush_queued_events(&mut self, now: Time, is_recording: bool) {
+        self.events.prepare_for_stop(now, is_recording);
         self.send_early_events(now);
         self.events.sent.flush(&mut self.cx);
     }
@@ -245,6 +250,11 @@ impl Serf {
     /// The number of user events that are queued until the first join.
     pub(crate) fn events_awaiting_join_count(&self) -> usize {
         self.events.events_awaiting_join_count()
+    }
+
+    /// The number of early events of the last run that were dropped, because they may be another cluster's.
+    pub(crate) fn dropped_early_event_count(&self) -> usize {
+        self.events.dropped_early_event_count()
     }
 
     pub(crate) fn own_facts(&self) -> &Facts {
@@ -349,7 +359,7 @@ impl Serf {
 
     /// Like [`Serf::begin_leave`], but without the intent.
     pub(crate) fn begin_unannounced_leave(&mut self, now: Time) {
-        self.flush_queued_events(now);
+        self.cx.now = now;
         self.cx.is_leaving = true;
     }
 
@@ -392,11 +402,16 @@ impl Serf {
     /// Sends a user event.
     ///
     /// # Errors
-    /// When the event is too large, or this node has left. The messages are Serf's. After an error, nothing has
-    /// changed.
+    /// When the event is too large or this node has left, with Serf's messages, or when too many events wait for the
+    /// join. After an error, nothing has changed.
     pub fn user_event(&mut self, name: &str, payload: &[u8], coalesce: bool) -> Result<(), String> {
         self.deliver_events();
         self.events.send(&mut self.cx, name, payload, coalesce)
+    }
+
+    /// See [`Endpoint::set_receive_delay`](crate::endpoint::Endpoint::set_receive_delay).
+    pub(crate) fn set_receive_delay(&mut self, delay: Duration) {
+        self.queries.receive_delay = delay;
     }
 
     /// Sends a query. Its answers come as [`Effect::QueryUpdate`]s. The last update is `Done`.

@@ -489,6 +489,8 @@ impl TestNode {
             Record::ForgetEvents(ltime) => format!("store: forget events {ltime}"),
             Record::Query((ltime, _)) => format!("store: query {ltime}"),
             Record::ForgetQueries(ltime) => format!("store: forget queries {ltime}"),
+            Record::EarlyEvent(event) => format!("store: early event {}", event.number),
+            Record::ForgetEarlyEvent(number) => format!("store: forget early event {number}"),
         };
         self.snapshot.apply(record);
         line

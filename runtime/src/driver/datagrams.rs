@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use socket2::SockRef;
 use tokio::net::UdpSocket;
 
 use super::counters::{NetworkStats, increment};
@@ -94,6 +95,12 @@ impl DatagramSocket {
             Some(_) => std::future::pending().await,
             None => self.socket.readable().await,
         }
+    }
+
+    /// Returns true if no datagram waits to be read. This asks the kernel, because tokio learns of datagrams only later.
+    pub fn is_drained(&self) -> bool {
+        let next = SockRef::from(&self.socket).peek_sender();
+        next.is_err_and(|error| !is_per_datagram_error(&error))
     }
 
     /// Reads a datagram with `read`, which is `UdpSocket::try_recv_from` outside of tests. Counts and logs

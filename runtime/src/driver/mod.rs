@@ -65,6 +65,7 @@ use fyrd_core::envelope::NonceResult;
 use fyrd_core::node::{Input, StoreStatus};
 use fyrd_core::rotation;
 use fyrd_core::serf::{Answer, Command, Event};
+use fyrd_core::time::Time;
 use sockets::UDP_RECEIVE_BUFFER;
 
 pub use callers::{QueryReplies, QueryReply};
@@ -134,6 +135,8 @@ pub struct Driver {
     keys: KeyManagement,
     /// The receive buffer for datagrams.
     receive_buffer: Vec<u8>,
+    /// The time from which datagrams have waited for the loop to start.
+    bound_at: Time,
     /// Wakes the loop at the next deadline.
     alarm: Alarm,
     requests: mpsc::Receiver<Request>,
@@ -232,6 +235,7 @@ impl Driver {
             generate_nonce: system_nonce,
             keys,
             receive_buffer: vec![0; UDP_RECEIVE_BUFFER],
+            bound_at: sockets.bound_at,
             alarm: Alarm::new(),
             requests,
             user_events: events,
@@ -269,10 +273,19 @@ impl Driver {
         }
         self.execute_pending_outputs();
 
+        // Opening the snapshot can take seconds, in which the queries in the socket's buffer may have expired.
+        self.endpoint.set_receive_delay(clock::now().since(self.bound_at));
+        let mut has_old_datagrams = true;
+
         let mut ticked = false;
         let reason = loop {
             if let Some(reason) = self.stop_reason {
                 break reason;
+            }
+
+            if has_old_datagrams && self.datagrams.is_drained() {
+                has_old_datagrams = false;
+                self.endpoint.set_receive_delay(Duration::ZERO);
             }
 
             // A due timer has priority, so that a flood of input cannot delay it. It never runs twice in a

@@ -15,9 +15,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
 use crate::address::{FORMAT_ADVICE, is_misread_port};
+use crate::clock;
 use crate::go;
 use crate::problem::Advice;
 use fyrd_core::addr::is_private;
+use fyrd_core::time::Time;
 
 /// The size of the receive buffer, which has room for the largest possible datagram.
 pub const UDP_RECEIVE_BUFFER: usize = 65_536;
@@ -41,6 +43,8 @@ pub struct Sockets {
     pub(super) udp: UdpSocket,
     pub(super) tcp: TcpListener,
     addr: SocketAddr,
+    /// The time from which the kernel queues datagrams.
+    pub(super) bound_at: Time,
 }
 
 /// The IPv6 scope id of the link to which members' link-local addresses belong. The wire format has no scope
@@ -178,6 +182,7 @@ impl Sockets {
             udp,
             tcp,
             addr: local,
+            bound_at: clock::now(),
         })
     }
 }

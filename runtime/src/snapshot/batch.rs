@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::leave::SeedsHash;
 use super::runs::{Run, RunId};
-use fyrd_core::node::memory::{Marks, MemberRecord, PersistedState, Record, SeenEvent};
+use fyrd_core::node::memory::{EarlyEvent, Marks, MemberRecord, PersistedState, Record, SeenEvent};
 
 /// Changes that are written to the store atomically.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +22,8 @@ pub(super) struct Batch {
     pub events: BTreeMap<u64, SeenChanges<BTreeMap<u32, SeenEvent>>>,
     /// Queries by Lamport time.
     pub queries: BTreeMap<u64, SeenChanges<BTreeSet<u32>>>,
+    /// The events that wait for the join, by number. `None` removes one.
+    pub early_events: BTreeMap<u64, Option<EarlyEvent>>,
     /// Queued or started executions of event handlers. `None` removes one.
     pub runs: BTreeMap<RunId, Option<Arc<Run>>>,
     /// True if the node has left the cluster gracefully.
@@ -52,7 +54,8 @@ impl Batch {
         let members = persisted.members.into_iter().map(Record::Member);
         let events = persisted.events.into_iter().map(Record::Event);
         let queries = persisted.queries.into_iter().map(Record::Query);
-        for record in members.chain(events).chain(queries) {
+        let early_events = persisted.early_events.into_iter().map(Record::EarlyEvent);
+        for record in members.chain(events).chain(queries).chain(early_events) {
             batch.note(record);
         }
         batch
@@ -72,6 +75,12 @@ impl Batch {
             }
             Record::Query((ltime, id)) => {
                 self.queries.entry(ltime).or_default().seen.insert(id);
+            }
+            Record::EarlyEvent(event) => {
+                self.early_events.insert(event.number, Some(event));
+            }
+            Record::ForgetEarlyEvent(number) => {
+                self.early_events.insert(number, None);
             }
             Record::ForgetEvents(ltime) => {
                 let seen = BTreeMap::new();
@@ -99,7 +108,7 @@ impl Batch {
     /// The number of pending records, without handler runs. The events or queries of one Lamport time count
     /// as one.
     pub fn len(&self) -> usize {
-        self.members.len() + self.events.len() + self.queries.len()
+        self.members.len() + self.events.len() + self.queries.len() + self.early_events.len()
     }
 
     /// Returns the batch, and leaves an empty one with the same clocks. The next commit sets `left` and `stop` again.

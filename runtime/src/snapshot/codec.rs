@@ -9,7 +9,7 @@
 //! | `members` | name | a member |
 //! | `seen` | `e`, Lamport time u64, place u32, part u16 | part of: name length u16, name, payload |
 //! | `seen` | `q`, Lamport time u64, ID u32 | nothing |
-//! | `runs` | number u64, part u16 | part of a [`Run`] |
+//! | `runs` | number u64, part u16 | part of a [`Run`], or of an [event that waits for the join](early_events) |
 //! | `clocks` | `now` | a [`Checkpoint`] |
 //! | `meta` | `schema` | u32 |
 //! | `meta` | `node` | the node's name |
@@ -26,6 +26,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use super::batch::Batch;
+use super::early_events;
 use super::leave::SeedsHash;
 use super::runs::{Run, RunId};
 use fyrd_core::addr::RawAddr;
@@ -85,7 +86,12 @@ pub(super) fn changes(batch: &Batch) -> impl Iterator<Item = Change> {
         .runs
         .iter()
         .filter_map(|(id, run)| Some(encode_run(*id, run.as_ref()?)));
-    let runs = runs.flatten().map(|(key, part)| (RUNS_TREE, key, Some(part)));
+    let early = batch.early_events.values().flatten();
+    let early = early.map(|event| split_entry(early_events::id(event.number), &early_events::encode(event)));
+    let runs = runs
+        .chain(early)
+        .flatten()
+        .map(|(key, part)| (RUNS_TREE, key, Some(part)));
 
     members.chain(events).chain(queries).chain(runs)
 }
@@ -374,31 +380,41 @@ pub(super) fn decode_query_key(key: &[u8]) -> Option<QueryKey> {
 /// Encodes a handler run as keys and values of at most [`MAX_PART_BYTES`].
 fn encode_run(id: RunId, run: &Run) -> Vec<(Vec<u8>, Vec<u8>)> {
     // Strings and numbers can always be encoded.
-    let whole = rmp_serde::to_vec_named(run).unwrap_or_default();
+    split_entry(id, &rmp_serde::to_vec_named(run).unwrap_or_default())
+}
+
+/// Splits an entry of the tree `runs` into its parts, each with its key.
+fn split_entry(id: RunId, whole: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
     let parts = whole.chunks(MAX_PART_BYTES).zip(0_u16..);
     let key = |number: u16| [&id.prefix()[..], &number.to_be_bytes()].concat();
     parts.map(|(part, number)| (key(number), part.to_vec())).collect()
+}
+
+/// Joins the sorted parts in the tree `runs` into whole entries.
+pub(super) fn join_entries<'a>(
+    parts: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+) -> BTreeMap<RunId, Vec<u8>> {
+    let mut joined: BTreeMap<RunId, Vec<u8>> = BTreeMap::new();
+    for (key, part) in parts {
+        if let Some(id) = Cursor(key).u64() {
+            joined.entry(RunId(id)).or_default().extend_from_slice(part);
+        }
+    }
+    joined
 }
 
 /// Decodes the sorted entries of the tree `runs`. A run that cannot be read is `None`.
 pub(super) fn decode_runs<'a>(
     entries: impl Iterator<Item = (&'a [u8], &'a [u8])>,
 ) -> BTreeMap<RunId, Option<Run>> {
-    let mut joined: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
-    for (key, part) in entries {
-        if let Some(id) = Cursor(key).u64() {
-            joined.entry(id).or_default().extend_from_slice(part);
-        }
-    }
-
-    let run = |id: u64, whole: &[u8]| {
-        if id >= RUN_ID_LIMIT {
+    let run = |id: RunId, whole: &[u8]| {
+        if id.0 >= RUN_ID_LIMIT {
             return None;
         }
         rmp_serde::from_slice(whole).ok()
     };
-    let runs = joined.into_iter();
-    runs.map(|(id, whole)| (RunId(id), run(id, &whole))).collect()
+    let runs = join_entries(entries).into_iter();
+    runs.map(|(id, whole)| (id, run(id, &whole))).collect()
 }
 
 /// The tag by which a snapshot identifies an encryption key: 1 for no key, otherwise 2 plus the key's

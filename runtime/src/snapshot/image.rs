@@ -9,9 +9,10 @@ use sled::IVec;
 
 use super::batch::{Batch, max_marks};
 use super::codec::{self, Checkpoint, MEMBERS_TREE, RUNS_TREE, TreeChecksum};
+use super::early_events;
 use super::runs::{Run, RunId};
 use fyrd_core::bounds::MAX_MEMBERS;
-use fyrd_core::node::memory::PersistedState;
+use fyrd_core::node::memory::{EarlyEvent, PersistedState};
 use fyrd_core::serf::lamport::MAX_LTIME;
 use fyrd_core::time::Time;
 
@@ -125,14 +126,37 @@ impl Image {
             }
         }
 
+        persisted.early_events = self.early_events();
         self.restore_clocks(&mut persisted);
         (persisted, invalid)
     }
 
     /// Decodes the stored runs of event handlers. A run that cannot be decoded is `None`.
     pub fn runs(&self) -> BTreeMap<RunId, Option<Run>> {
-        let entries = self.entries.iter().filter(|((tree, _), _)| *tree == RUNS_TREE);
-        codec::decode_runs(entries.map(|((_, key), part)| (&**key, &**part)))
+        let mut runs = codec::decode_runs(self.run_parts_from(RunId(0)));
+        for event in self.early_events() {
+            runs.remove(&early_events::id(event.number));
+        }
+        runs
+    }
+
+    /// Decodes the events that wait for the join. A damaged image has none: it may lack a part of an event, or the record
+    /// that the event was sent.
+    fn early_events(&self) -> Vec<EarlyEvent> {
+        if !self.is_intact {
+            return Vec::new();
+        }
+        let entries = codec::join_entries(self.run_parts_from(early_events::id(0))).into_iter();
+        entries
+            .filter_map(|(id, whole)| early_events::decode(id, &whole))
+            .collect()
+    }
+
+    /// The keys and values in the tree `runs`, from this id on.
+    fn run_parts_from(&self, first: RunId) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let entries = self.entries.range((RUNS_TREE, IVec::from(&first.prefix()[..]))..);
+        let entries = entries.take_while(|((tree, _), _)| *tree == RUNS_TREE);
+        entries.map(|((_, key), part)| (&**key, &**part))
     }
 
     /// Sets the clocks of `persisted`. Each clock must be above all Lamport times in the entries.

@@ -23,6 +23,7 @@ mod codec;
 mod directory;
 mod disk;
 mod drain;
+mod early_events;
 mod error;
 mod files;
 mod image;

@@ -20,6 +20,7 @@ use sled::{Transactional, Tree};
 use super::SCHEMA;
 use super::batch::Batch;
 use super::codec::{self, Change, Checkpoint, MEMBERS_TREE, RUNS_TREE, SEEN_TREE};
+use super::early_events;
 use super::error::{StorageError, catch_sled_panic, close};
 use super::files;
 use super::image::{Entries, Image, Owner};
@@ -247,7 +248,8 @@ impl Store {
                 changes.push((SEEN_TREE, key?.to_vec(), None));
             }
         }
-        for id in batch.runs.keys() {
+        let early_ids = batch.early_events.keys().copied().map(early_events::id);
+        for id in batch.runs.keys().copied().chain(early_ids) {
             for key in self.runs.scan_prefix(id.prefix()).keys() {
                 changes.push((RUNS_TREE, key?.to_vec(), None));
             }

@@ -16,7 +16,7 @@ use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP};
 use fyrd_core::node::StoreStatus;
 use fyrd_core::node::memory::{
-    Commit, InMemoryStore, Marks, MemberRecord, PersistedState, Record, SeenEvent,
+    Commit, EarlyEvent, InMemoryStore, Marks, MemberRecord, PersistedState, Record, SeenEvent,
 };
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::serf::lamport::{MAX_LTIME, MAX_LTIME_STEP};
@@ -144,6 +144,16 @@ fn temp_snapshot_path() -> (tempfile::TempDir, PathBuf) {
     (directory, path)
 }
 
+fn early_event(number: u64, payload_len: usize) -> EarlyEvent {
+    EarlyEvent {
+        number,
+        name: "deploy".to_owned(),
+        payload: vec![7; payload_len],
+        coalesce: true,
+        is_handled: false,
+    }
+}
+
 #[test]
 fn a_restart_restores_the_recorded_state() {
     let (_directory, path) = temp_snapshot_path();
@@ -165,6 +175,8 @@ fn a_restart_restores_the_recorded_state() {
             Record::Query((8, 1)),
             Record::Query((8, 2)),
             Record::Query((9, 2)),
+            Record::EarlyEvent(early_event(0, 9_000)),
+            Record::EarlyEvent(early_event(1, 9_000)),
         ] {
             recorder.note(record);
         }
@@ -174,6 +186,8 @@ fn a_restart_restores_the_recorded_state() {
         recorder.note(Record::Event(event(5, 1, 100)));
         recorder.note(Record::ForgetEvents(7));
         recorder.note(Record::ForgetQueries(8));
+        recorder.note(Record::ForgetEarlyEvent(0));
+        recorder.note(Record::EarlyEvent(early_event(1, 10)));
         commit(&mut recorder, marks(20), false);
 
         let watch = recorder.watch();
@@ -187,6 +201,7 @@ fn a_restart_restores_the_recorded_state() {
             members: vec![member("b", 11)],
             events: vec![event(5, 0, 0), event(5, 1, 100)],
             queries: vec![(9, 2)],
+            early_events: vec![early_event(1, 10)],
         };
         assert_eq!(loaded.warnings, [] as [&str; 0]);
         assert_eq!(sorted(loaded.memory), expected);
@@ -526,6 +541,7 @@ fn clocks_beyond_the_protocol_limit_are_restored() {
         members: vec![peer],
         events: vec![seen],
         queries: vec![(far, 1)],
+        early_events: Vec::new(),
     };
     assert_eq!(loaded.memory, expected);
     block_on(finish(recorder));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::lasting::ConditionTimer;
 use super::{Checker, WorldView};
 use crate::HostId;
-use crate::host::sent::{JOIN_WAIT, Key, Sent};
+use crate::host::sent::{Anomaly, JOIN_WAIT, Key, Sent};
 use fyrd_core::serf::{Answer, Event};
 use fyrd_core::time::Time;
 
@@ -32,7 +32,7 @@ pub struct ExactlyOnce {
     changed: Time,
     missing: ConditionTimer<(usize, HostId)>,
     excused: BTreeSet<(usize, HostId, &'static str)>,
-    /// The hosts with an accepted but unsent event, each with the number of events that it accepted earlier.
+    /// The hosts that must soon handle or send an accepted event, each with its progress.
     unsent: ConditionTimer<(HostId, usize)>,
 }
 
@@ -42,9 +42,9 @@ struct Receiver {
     /// How many of the host's reported events the checker has read: so far, and at the host's last start.
     events_read: usize,
     read_before: usize,
-    /// How many of the host's sent events, and of those lost before sending, the checker has read.
+    /// How many of the host's sent events, and of their anomalies, the checker has read.
     read_sent: usize,
-    read_lost: usize,
+    read_anomalies: usize,
     /// The delivered events, each with its index in the host's event list. Those from before a restart count only if
     /// stored.
     delivered: BTreeMap<usize, usize>,
@@ -86,11 +86,23 @@ impl ExactlyOnce {
             let log = &view.world.host(id).sent;
             let receiver = self.hosts.entry(id).or_default();
             new.extend(&log.events[std::mem::replace(&mut receiver.read_sent, log.events.len())..]);
-            for _ in std::mem::replace(&mut receiver.read_lost, log.lost)..log.lost {
-                view.count_exemption("lost: the sender crashed before its join");
+            let read = std::mem::replace(&mut receiver.read_anomalies, log.anomalies.len());
+            for anomaly in &log.anomalies[read..] {
+                match anomaly {
+                    Anomaly::Excused(reason) => view.count_exemption(reason),
+                    Anomaly::Bug(bug) => report.push(format!("{} {bug}", view.name(id))),
+                }
             }
-            if log.has_unsent() && view.calm_since.is_some() {
-                self.unsent.note((id, log.events.len() + log.lost));
+
+            if log.has_unsent()
+                && view.calm_since.is_some()
+                && let Some(node) = view.world.host(id).node()
+            {
+                let stats = node.stats();
+                let has_peer = stats.has_merged && stats.members - stats.failed - stats.left > 1;
+                if has_peer || log.has_unhandled() {
+                    self.unsent.note((id, log.progress()));
+                }
             }
         }
 

@@ -52,6 +52,10 @@ pub enum Fault {
     SayStored(HostId),
     /// The events and queries that the node has handled are not recorded.
     SkipRecords(HostId),
+    /// The events that wait for the join are not recorded.
+    SkipEarlyEvents(HostId),
+    /// The events that have waited for the join stay in the store after they are sent.
+    KeepEarlyEvents(HostId),
     /// The store never gets a commit.
     SkipCommits(HostId),
     /// The node never gets the results of its exchanges, not even failures and timeouts.
@@ -103,6 +107,8 @@ impl Fault {
             | Fault::LoseMemory(id)
             | Fault::SayStored(id)
             | Fault::SkipRecords(id)
+            | Fault::SkipEarlyEvents(id)
+            | Fault::KeepEarlyEvents(id)
             | Fault::SkipCommits(id)
             | Fault::SwallowResults(id)
             | Fault::SendPlain(id)
@@ -269,6 +275,8 @@ fn apply_to_effect(host: &mut Host, net: &mut Net, effect: Effect) -> Option<Eff
         Effect::Record(Record::Event(_) | Record::Query(_)) if host.faults.has(Fault::SkipRecords(id)) => {
             None
         }
+        Effect::Record(Record::EarlyEvent(_)) if host.faults.has(Fault::SkipEarlyEvents(id)) => None,
+        Effect::Record(Record::ForgetEarlyEvent(_)) if host.faults.has(Fault::KeepEarlyEvents(id)) => None,
         Effect::Commit(_) if host.faults.has(Fault::SkipCommits(id)) => None,
         Effect::Commit(commit) if host.faults.has(Fault::SayStored(id)) => {
             host.apply_effect(net, effect);

@@ -21,7 +21,9 @@ impl World {
         let host = &mut self.hosts[id.0];
         assert_eq!(host.power, Power::Down, "only a host that is down can be renamed");
         name.clone_into(&mut host.config.name);
-        host.store.forget_members();
+        host.store.disown();
+        #[cfg(feature = "campaign")]
+        host.sent.note_lost_snapshot();
         host.is_renamed = true;
         self.net.rename(id, name);
         self.renew_install_id(id);

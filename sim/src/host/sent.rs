@@ -1,17 +1,18 @@
 //! Logs the user events that a host was asked to send, so that checkers notice even an event that no host delivers.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Host;
-use crate::HostId;
 use crate::net::Net;
-use fyrd_core::node::CommandId;
-use fyrd_core::node::memory::{PersistedState, SeenEvent};
+use crate::{Disk, HostId};
+use fyrd_core::node::memory::{EarlyEvent, PersistedState, SeenEvent};
+use fyrd_core::node::{CommandId, Node};
 use fyrd_core::serf::{Answer, Command, Event, MemberStatus};
 use fyrd_core::time::Time;
 
-/// The time after a start in which events wait for the join, and the longest wait (docs/events.md#events-at-boot).
+/// The longest time for which an event waits for the join before its sender handles it (docs/events.md#events-at-boot).
 pub(crate) const JOIN_WAIT: Duration = Duration::from_secs(60);
 
 /// What a listener sees of an event: Lamport time, name and payload.
@@ -24,7 +25,7 @@ pub(crate) struct Sent {
     pub coalesce: bool,
     pub sender: HostId,
     pub at: Time,
-    /// True if the sender's listeners got the event at that time.
+    /// True if the sender's listeners got the event at that time, or while it waited for the join.
     pub is_handled: bool,
     /// True if the sender should have waited for its join.
     pub is_sent_before_join: bool,
@@ -46,35 +47,186 @@ pub(crate) struct Start {
     pub expects_to_rejoin: bool,
 }
 
+/// An event that has no Lamport time yet.
+#[derive(Debug)]
+struct Unsent {
+    /// The command, until it is answered.
+    command: Option<CommandId>,
+    /// The time of the command on the host's clock, or of the start that has restored the event.
+    accepted: Time,
+    name: String,
+    payload: Vec<u8>,
+    coalesce: bool,
+    /// True if the sender's listeners have had the event.
+    is_handled: bool,
+    /// True if the sender's snapshot must have the event.
+    is_stored: bool,
+}
+
+impl Unsent {
+    fn is(&self, name: &str, payload: &[u8]) -> bool {
+        self.name == name && self.payload == payload
+    }
+}
+
+/// An event that did not get from its command to a Lamport time exactly once.
+#[derive(Debug)]
+pub(crate) enum Anomaly {
+    /// The manual has this exception.
+    Excused(&'static str),
+    /// What the host has done wrong.
+    Bug(String),
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     pub events: Vec<Sent>,
-    /// The number of events that were still waiting when the host crashed.
-    pub lost: usize,
+    pub anomalies: Vec<Anomaly>,
     pub starts: Vec<Start>,
-    /// The commands whose events have no Lamport time yet, each with the time on the host's clock.
-    unsent: VecDeque<(CommandId, Time, Command)>,
+    unsent: VecDeque<Unsent>,
+    /// The times and names of the events that the host has handled before they had a Lamport time.
+    unstamped_deliveries: Vec<(Time, String)>,
+    /// The number of restored events that the node had dropped at the last input.
+    dropped: usize,
+    /// True if the disk may have lagged behind the node at the last crash.
+    was_disk_behind: bool,
 }
 
 impl Log {
     pub(crate) fn note_command(&mut self, now: Time, id: CommandId, command: &Command) {
-        if matches!(command, Command::UserEvent { .. }) {
-            self.unsent.push_back((id, now, command.clone()));
+        if let Command::UserEvent {
+            name,
+            payload,
+            coalesce,
+        } = command
+        {
+            self.unsent.push_back(Unsent {
+                command: Some(id),
+                accepted: now,
+                name: name.clone(),
+                payload: payload.clone(),
+                coalesce: *coalesce,
+                is_handled: false,
+                is_stored: false,
+            });
         }
     }
 
-    pub(crate) fn note_crash(&mut self) {
-        self.lost += self.unsent.drain(..).len();
+    pub(crate) fn note_lost_snapshot(&mut self) {
+        for event in &mut self.unsent {
+            event.is_stored = false;
+        }
     }
 
     pub(crate) fn has_unsent(&self) -> bool {
         !self.unsent.is_empty()
     }
+
+    /// Returns true if the host's listeners have not had all of its events.
+    pub(crate) fn has_unhandled(&self) -> bool {
+        self.unsent.iter().any(|event| !event.is_handled)
+    }
+
+    /// A number that grows whenever the oldest waiting event changes, or its wait begins again.
+    pub(crate) fn progress(&self) -> usize {
+        self.events.len() + self.anomalies.len() + self.starts.len() + self.unstamped_deliveries.len()
+    }
+
+    /// Compares the events that waited at the last crash with those in the snapshot, and continues with the latter.
+    fn restore(&mut self, now: Time, restored: &[EarlyEvent]) {
+        let mut waited = std::mem::take(&mut self.unsent);
+        for event in restored {
+            let place = waited
+                .iter()
+                .position(|known| known.is(&event.name, &event.payload));
+            if place.and_then(|place| waited.remove(place)).is_none() {
+                self.anomalies.push(if self.was_disk_behind {
+                    Anomaly::Excused("sent again: the sender crashed before its disk had caught up")
+                } else {
+                    Anomaly::Bug(format!("has restored event '{}', which it had sent", event.name))
+                });
+            }
+            self.unsent.push_back(Unsent {
+                command: None,
+                accepted: now,
+                name: event.name.clone(),
+                payload: event.payload.clone(),
+                coalesce: event.coalesce,
+                is_handled: event.is_handled,
+                is_stored: true,
+            });
+        }
+
+        for lost in waited.iter().filter(|event| event.command.is_none()) {
+            self.anomalies.push(if lost.is_stored {
+                Anomaly::Bug(format!("has lost event '{}' in a crash", lost.name))
+            } else {
+                Anomaly::Excused("lost: the sender crashed before its join, without a working snapshot")
+            });
+        }
+        self.dropped = 0;
+    }
 }
 
 impl Host {
+    /// The times and names of the events that the host has handled while they still waited for its join.
+    pub fn unstamped_deliveries(&self) -> &[(Time, String)] {
+        &self.sent.unstamped_deliveries
+    }
+
+    pub(super) fn note_crash(&mut self) {
+        if let Some(node) = self.node() {
+            self.sent.was_disk_behind = !node.vouches() || self.store.disk() != Disk::Swift;
+        }
+    }
+
+    /// Logs that a command for an event has succeeded or failed.
+    pub(super) fn note_answer(&mut self, id: CommandId, answer: &Answer) {
+        let Some(place) = self
+            .sent
+            .unsent
+            .iter()
+            .position(|event| event.command == Some(id))
+        else {
+            return;
+        };
+        if matches!(answer, Answer::Failed(_)) {
+            self.sent.unsent.remove(place);
+            return;
+        }
+        let is_stored = self.node().is_some_and(Node::vouches);
+        let event = &mut self.sent.unsent[place];
+        event.command = None;
+        event.is_stored = is_stored;
+    }
+
+    /// Logs the delivery if the event still waits for the join, and returns true then. Such an event is ahead of the clock.
+    pub(super) fn note_unstamped_delivery(&mut self, net: &Net, event: &Event) -> bool {
+        let Event::User {
+            ltime, name, payload, ..
+        } = event
+        else {
+            return false;
+        };
+        if !self.sent.has_unsent() || self.node().is_none_or(|node| *ltime < node.marks().event) {
+            return false;
+        }
+
+        let mut unhandled = self.sent.unsent.iter_mut().filter(|event| !event.is_handled);
+        match unhandled.find(|event| event.is(name, payload)) {
+            Some(event) => event.is_handled = true,
+            None => {
+                let bug = format!("has handled its waiting event '{name}' twice");
+                self.sent.anomalies.push(Anomaly::Bug(bug));
+            }
+        }
+        self.sent.unstamped_deliveries.push((net.now, name.clone()));
+        true
+    }
+
     /// Logs a start from this snapshot.
     pub(super) fn note_start(&mut self, net: &Net, persisted: &PersistedState) {
+        self.sent.restore(self.clock(net), &persisted.early_events);
         let mut members = persisted.members.iter();
         let start = Start {
             at: net.now,
@@ -88,8 +240,6 @@ impl Host {
 
     /// Logs the events that the last input has sent. They have the last Lamport times that the node has used.
     pub(super) fn note_sent(&mut self, net: &Net) {
-        let is_refused = |id: &CommandId| matches!(self.answers.get(id), Some((_, Answer::Failed(_))));
-        self.sent.unsent.retain(|(id, ..)| !is_refused(id));
         if !self.sent.has_unsent() {
             return;
         }
@@ -100,7 +250,8 @@ impl Host {
         let stats = node.stats();
         let sender_floor = node.marks().event_floor;
         let now = self.clock(net);
-        let count = (self.sent.unsent.len() - node.events_awaiting_join_count()) as u64;
+        let waiting = node.events_awaiting_join_count();
+        let dropped = node.dropped_early_event_count();
         let expects_peers = (self.has_seeds && !node.is_seed()) || !self.snapshot_peers.is_empty();
         let should_wait = expects_peers
             && !stats.has_merged
@@ -112,31 +263,41 @@ impl Host {
                 .last()
                 .is_some_and(|start| now.since(start.local_time) < JOIN_WAIT);
 
-        for ltime in stats.event_time.saturating_sub(count)..stats.event_time {
-            let Some((
-                _,
-                accepted,
-                Command::UserEvent {
-                    name,
-                    payload,
-                    coalesce,
-                },
-            )) = self.sent.unsent.pop_front()
-            else {
-                unreachable!("only user events are logged")
-            };
-            let key = (ltime, name, payload);
+        for _ in std::mem::replace(&mut self.sent.dropped, dropped)..dropped {
+            self.sent.unsent.pop_front();
+            let reason = "lost: the restarted sender did not recognise its cluster";
+            self.sent.anomalies.push(Anomaly::Excused(reason));
+        }
+
+        let count = self.sent.unsent.len() - waiting;
+        let first_ltime = stats.event_time.saturating_sub(count as u64);
+        for (ltime, event) in (first_ltime..).zip(self.sent.unsent.drain(..count)) {
             // An event that has waited for the join may have lost its coalescing flag.
-            let is_this = |event: &Event| matches!(event, Event::User { ltime, name, payload, .. } if (ltime, name, payload) == (&key.0, &key.1, &key.2));
+            let is_this = |other: &Event| matches!(other, Event::User { ltime: at, name, payload, .. } if *at == ltime && event.is(name, payload));
+            if event.is_handled {
+                // Checkers know an event by its Lamport time, so the earlier delivery counts from now on.
+                let delivery = Event::User {
+                    ltime,
+                    name: event.name.clone(),
+                    payload: event.payload.clone(),
+                    coalesce: false,
+                };
+                let is_later = |other: &Event| matches!(other, Event::User { ltime: at, .. } if *at > ltime);
+                let current = self.events.iter().rev().take_while(|(at, _)| *at == net.now);
+                let first = self.events.len() - current.count();
+                let place = (first..self.events.len()).find(|place| is_later(&self.events[*place].1));
+                self.events
+                    .insert(place.unwrap_or(self.events.len()), (net.now, Arc::new(delivery)));
+            }
             let mut delivered = self.events.iter().rev().take_while(|(at, _)| *at == net.now);
-            let is_handled = delivered.any(|(_, event)| is_this(event));
+            let is_handled = delivered.any(|(_, other)| is_this(other));
             self.sent.events.push(Sent {
-                key,
-                coalesce,
+                key: (ltime, event.name, event.payload),
+                coalesce: event.coalesce,
                 sender: self.id,
                 at: net.now,
                 is_handled,
-                is_sent_before_join: should_wait && now.since(accepted) < JOIN_WAIT,
+                is_sent_before_join: should_wait && now.since(event.accepted) < JOIN_WAIT,
                 sender_floor,
             });
         }

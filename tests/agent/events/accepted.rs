@@ -116,13 +116,97 @@ fn events_deferred_until_the_join_survive_an_orderly_exit() {
             b.restart();
             assert!(deploy(&b, "v1").contains(DEFERRED_WARNING));
             stop(&mut b, cause);
-            b.wait_for_log("Sending user event 'deploy' before this agent has joined");
         }
 
         a.restart();
         b.restart();
         wait_for_deploys(&[&a, &b], &["v1"]);
     });
+}
+
+/// Returns a stopped cluster in which `b` has missed `v1`, and then starts `b` alone. Its event `v2` waits.
+fn cluster_with_waiting_event() -> [Agent; 2] {
+    let [mut a, mut b] = cluster(|builder| builder);
+    stop(&mut b, "TERM");
+    deploy(&a, "v1");
+    wait_for_deploys(&[&a], &["v1"]);
+    stop(&mut a, "TERM");
+    b.restart();
+    let warning = deploy(&b, "v2");
+    assert!(warning.contains(DEFERRED_WARNING), "{warning}");
+    [a, b]
+}
+
+#[test]
+fn an_event_that_waits_for_the_join_survives_a_kill_and_is_sent_once() {
+    let [mut a, mut b] = cluster_with_waiting_event();
+    b.kill();
+    a.restart();
+    b.restart();
+    wait_for_deploys(&[&a, &b], &["v1", "v2"]);
+
+    stop(&mut b, "TERM");
+    b.restart();
+    deploy(&b, "v3");
+    wait_for_deploys(&[&a, &b], &["v1", "v2", "v3"]);
+}
+
+/// The new host `c` skips events with the Lamport time that `b` had before its join.
+#[test]
+fn an_event_reaches_the_cluster_after_a_late_join_and_runs_once_on_its_sender() {
+    let [mut a, mut b] = cluster_with_waiting_event();
+    wait_for_deploys(&[&b], &["v2"]);
+    deploy(&b, "v3");
+    wait_for_deploys(&[&b], &["v2", "v3"]);
+    stop(&mut b, "TERM");
+
+    a.restart();
+    let c = builder("c").join(&a).start();
+    b.restart();
+    wait_for_deploys(&[&c], &["v2", "v3"]);
+    wait_for_deploys(&[&b], &["v2", "v3", "v1"]);
+    deploy(&b, "v4");
+    wait_for_deploys(&[&a], &["v1", "v2", "v3", "v4"]);
+    wait_for_deploys(&[&b], &["v2", "v3", "v1", "v4"]);
+}
+
+#[test]
+fn an_event_is_refused_while_256_wait_for_the_join() {
+    let [_a, b] = cluster_with_waiting_event();
+    for _ in 1..256 {
+        send_by_rpc(&b, "more", false);
+    }
+    let refused = b.cli(&["event", "deploy"]);
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(format!("{refused:?}").contains("256 events are already waiting"));
+}
+
+#[test]
+fn a_clone_sends_no_event_that_waits_in_the_snapshot_of_its_origin() {
+    let [mut a, mut b] = cluster_with_waiting_event();
+    b.kill();
+    b.rename("clone");
+    b.restart();
+    b.wait_for_log("dropping user event 'deploy' in the snapshot");
+    stop(&mut b, "TERM");
+
+    a.restart();
+    b.set_args(flags(&[&format!("-retry-join={}", a.address())]));
+    b.restart();
+    deploy(&b, "v3");
+    wait_for_deploys(&[&a], &["v1", "v3"]);
+}
+
+#[test]
+fn the_command_warns_if_no_snapshot_keeps_a_waiting_event() {
+    let seed = builder("seed").start();
+    for (snapshot, warns) in [("-snapshot=", true), ("-snapshot=snapshot", false)] {
+        let warning = while_suspended(&[&seed], || {
+            let seeds = format!("-retry-join={}", seed.address());
+            deploy(&builder("a").args([snapshot, &seeds]).start(), "v1")
+        });
+        assert_eq!(warning.contains("no working snapshot"), warns, "{warning}");
+    }
 }
 
 /// Runs a stopped agent with a `-join` to a port that is silent until the event is accepted.

@@ -5,3 +5,4 @@ mod mixed_cluster;
 mod queries;
 mod queries_with_loss;
 mod reinstalls;
+mod slow_start;

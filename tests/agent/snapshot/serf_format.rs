@@ -139,7 +139,7 @@ fn persisted_state(peer: &Agent, seen: u64) -> PersistedState {
             name: "e".into(),
             payload: Box::default(),
         }],
-        queries: Vec::new(),
+        ..PersistedState::default()
     }
 }
 

@@ -1,21 +1,22 @@
 //! Queues the events that a node is asked to send before it has joined (docs/internals/user-events.md#events-at-the-start).
 //!
 //! Until then its event clock is behind the cluster's, so members would drop an event with its Lamport time
-//! as old.
+//! as old. The queue is in the snapshot, and the next run continues with it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tracing::warn;
 
-use crate::serf::Timer;
+use super::last_cluster::ClusterMatch;
 use crate::serf::context::Context;
+use crate::serf::memory::{EarlyEvent, PersistedState, Record};
+use crate::serf::{Event, Timer};
 use crate::time::Time;
-use crate::wire::UserEvent;
 
-/// The period after the start in which events are queued, and the longest time that each waits for the join.
-/// It covers two attempts of `-retry-join`.
-const JOIN_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The longest time for which an event waits for the join before this node's own handlers run. It covers two attempts
+/// of `-retry-join`.
+const LOCAL_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The number of events that may wait for the join.
 const EARLY_EVENTS_MAX: usize = 256;
@@ -24,128 +25,287 @@ const EARLY_EVENTS_MAX: usize = 256;
 /// join.
 const WAIT_AFTER_FIRST_PEER: Duration = Duration::from_secs(1);
 
-/// An event of this node that has no Lamport time yet.
+/// An entry of the queue.
 #[derive(Debug)]
-pub(super) struct UnstampedEvent {
-    pub name: String,
-    pub payload: Vec<u8>,
-    pub coalesce: bool,
-}
-
-impl UnstampedEvent {
-    pub fn with_ltime(&self, ltime: u64) -> UserEvent<'_> {
-        UserEvent {
-            ltime,
-            name: &self.name,
-            payload: &self.payload,
-            coalesce: self.coalesce,
-        }
-    }
-}
-
-/// An event that waits for the join.
-#[derive(Debug)]
-pub(super) struct EarlyEvent {
-    pub event: UnstampedEvent,
+pub(super) struct QueuedEvent {
+    pub event: EarlyEvent,
+    /// For a restored event, this is the start of this run.
     queued_at: Time,
+    /// The end of the wait for this node's own handlers.
+    due_at: Time,
+    /// True if an earlier run has accepted the event.
+    is_restored: bool,
     /// True if several coalescable events with this name are queued, all within one coalescing period.
     is_in_burst: bool,
 }
 
-impl EarlyEvent {
+impl QueuedEvent {
     /// Returns true if the event must be sent without its coalescing flag: it has waited so long that
     /// receivers could merge it with one submitted more than a period later. A burst keeps the flag, so that
     /// its handler runs once.
     pub fn must_drop_coalesce_flag(&self, cx: &Context) -> bool {
         let serf = &cx.config.profile.serf;
-        let is_delayed =
-            cx.now.since(self.queued_at) + serf.user_quiescent_period > serf.user_coalesce_period;
+        let is_delayed = self.is_restored
+            || cx.now.since(self.queued_at) + serf.user_quiescent_period > serf.user_coalesce_period;
         self.event.coalesce && is_delayed && !self.is_in_burst
     }
 }
 
-/// The queue of events that wait for the first join. Queueing is off by default.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// The driver has not turned queueing on. Restored events stay in the snapshot.
+    Off,
+    /// The node waits for its join.
+    Waiting,
+    /// The node has joined, or expects no join.
+    Ended,
+    /// The node has stopped waiting without a join.
+    Abandoned,
+}
+
+/// The queue of events that wait for the first join.
+#[derive(Debug)]
 pub(super) struct EarlyEvents {
-    /// The end of the time in which events are queued; `None` once the wait is over.
-    queue_until: Option<Time>,
+    phase: Phase,
+    started_at: Time,
     first_peer_at: Option<Time>,
+    /// True if the node knows of other hosts to join. Otherwise it may be the first host of its cluster, and waits no
+    /// longer than [`LOCAL_WAIT_MAX`].
+    pub expects_peer: bool,
     /// The events in the order in which they were submitted.
-    queue: VecDeque<EarlyEvent>,
-    /// True if the wait has ended without a join.
-    has_given_up: bool,
+    queue: VecDeque<QueuedEvent>,
+    /// The number of restored events that were dropped in this run.
+    pub dropped_count: usize,
 }
 
 impl EarlyEvents {
-    pub fn start_queueing(&mut self, now: Time) {
-        self.queue_until = Some(now + JOIN_WAIT_MAX);
-    }
-
-    pub fn is_queueing(&self, now: Time) -> bool {
-        self.queue_until.is_some_and(|until| now < until)
-    }
-
-    pub fn push(&mut self, cx: &Context, event: UnstampedEvent) {
-        let mut is_in_burst = false;
-        if event.coalesce {
-            let coalesces_with = |other: &EarlyEvent| other.event.coalesce && other.event.name == event.name;
-            let period = cx.config.profile.serf.user_coalesce_period;
-            let oldest = self.queue.iter().find(|other| coalesces_with(other));
-            is_in_burst = oldest.is_some_and(|oldest| cx.now.since(oldest.queued_at) <= period);
-            for other in self.queue.iter_mut().filter(|other| coalesces_with(other)) {
-                other.is_in_burst = is_in_burst;
-            }
+    /// Restores the queue of the last run.
+    pub fn new(now: Time, persisted: &PersistedState) -> EarlyEvents {
+        let mut events = persisted.early_events.clone();
+        events.sort_unstable_by_key(|event| event.number);
+        let restore = |event| QueuedEvent {
+            event,
+            queued_at: now,
+            due_at: now + LOCAL_WAIT_MAX,
+            is_restored: true,
+            is_in_burst: false,
+        };
+        EarlyEvents {
+            phase: Phase::Off,
+            started_at: now,
+            first_peer_at: None,
+            expects_peer: false,
+            queue: events.into_iter().map(restore).collect(),
+            dropped_count: 0,
         }
-        self.queue.push_back(EarlyEvent {
+    }
+
+    /// Turns queueing on. If the node expects no join, that only releases the restored events.
+    pub fn enable(&mut self, expects_join: bool) {
+        self.phase = if expects_join {
+            Phase::Waiting
+        } else {
+            Phase::Ended
+        };
+    }
+
+    /// Returns true if a new event must be queued: for the join, or so that it does not overtake the queued ones.
+    pub fn is_queueing(&self, now: Time) -> bool {
+        match self.phase {
+            Phase::Off => false,
+            Phase::Waiting if self.expects_peer || now < self.started_at + LOCAL_WAIT_MAX => true,
+            _ => !self.queue.is_empty(),
+        }
+    }
+
+    /// Queues an event, and records it for the snapshot.
+    ///
+    /// # Errors
+    /// When the queue is full.
+    pub fn push(
+        &mut self,
+        cx: &mut Context,
+        name: &str,
+        payload: &[u8],
+        coalesce: bool,
+    ) -> Result<(), String> {
+        if self.len() >= EARLY_EVENTS_MAX {
+            return Err(format!(
+                "{EARLY_EVENTS_MAX} events are already waiting for this agent to join its cluster; make a seed or \
+                 member reachable, and send the event again"
+            ));
+        }
+
+        let event = EarlyEvent {
+            number: self.queue.back().map_or(0, |last| last.event.number + 1),
+            name: name.to_owned(),
+            payload: payload.to_vec(),
+            coalesce,
+            is_handled: false,
+        };
+        cx.emit_record(|| Record::EarlyEvent(event.clone()));
+        let is_in_burst = coalesce && self.update_burst(cx, name);
+        self.queue.push_back(QueuedEvent {
             event,
             queued_at: cx.now,
+            due_at: cx.now + LOCAL_WAIT_MAX,
+            is_restored: false,
             is_in_burst,
         });
+
+        // This long after the start, a join is not imminent, and the local handlers should not lag behind.
+        if self.phase == Phase::Waiting && cx.now >= self.started_at + LOCAL_WAIT_MAX {
+            for queued in &mut self.queue {
+                queued.due_at = cx.now;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that another coalescable event with this name arrives. Returns true if it is part of a burst.
+    fn update_burst(&mut self, cx: &Context, name: &str) -> bool {
+        let coalesces_with = |other: &QueuedEvent| other.event.coalesce && other.event.name == name;
+        let period = cx.config.profile.serf.user_coalesce_period;
+        let oldest = self.queue.iter().find(|other| coalesces_with(other));
+        let is_in_burst =
+            oldest.is_some_and(|oldest| !oldest.is_restored && cx.now.since(oldest.queued_at) <= period);
+        for other in self.queue.iter_mut().filter(|other| coalesces_with(other)) {
+            other.is_in_burst = is_in_burst;
+        }
+        is_in_burst
     }
 
     /// Ends the wait if the join is complete, or if the first peer answered long enough ago.
     pub fn update_join_progress(&mut self, now: Time, has_peer: bool, has_joined: bool) {
         self.first_peer_at = self.first_peer_at.or(has_peer.then_some(now));
-        if has_joined
-            || self
-                .first_peer_at
-                .is_some_and(|first_peer_at| first_peer_at + WAIT_AFTER_FIRST_PEER <= now)
-        {
-            self.queue_until = None;
+        let has_waited = self.end_of_wait().is_some_and(|end| end <= now);
+        if self.phase == Phase::Waiting && (has_joined || has_waited) {
+            self.phase = Phase::Ended;
         }
     }
 
-    /// Stops waiting for the join: all queued events become due, and new ones are not queued.
-    pub fn stop_waiting_for_join(&mut self) {
-        self.queue_until = None;
-        self.has_given_up = true;
+    /// Makes all events due, because the node is about to stop. If no peer has answered, and the snapshot `is_recording`,
+    /// they are left to the next run instead.
+    pub fn prepare_for_stop(&mut self, now: Time, is_recording: bool) {
+        if self.phase == Phase::Waiting {
+            self.phase = match self.first_peer_at {
+                Some(_) => Phase::Ended,
+                None if is_recording => return,
+                None => Phase::Abandoned,
+            };
+        }
+        for queued in &mut self.queue {
+            queued.due_at = now;
+        }
     }
 
-    /// Removes the oldest event if it is due. Otherwise sets the timer for it.
-    pub fn pop_due(&mut self, cx: &mut Context) -> Option<EarlyEvent> {
-        let deadline = self.queue.front()?.queued_at + JOIN_WAIT_MAX;
-        let waits = self.queue_until.is_some();
-        if waits && cx.now < deadline && self.len() <= EARLY_EVENTS_MAX {
-            let joined = self
-                .first_peer_at
-                .map_or(deadline, |first_peer_at| first_peer_at + WAIT_AFTER_FIRST_PEER);
-            cx.timers.set_earliest(deadline.min(joined), Timer::EarlyEvents);
-            return None;
-        }
+    /// Removes the oldest event if it may be sent now. Drops the restored events if they may be another cluster's.
+    pub fn pop_sendable(&mut self, cx: &mut Context, cluster: ClusterMatch) -> Option<QueuedEvent> {
+        loop {
+            let oldest = self.queue.front()?;
+            let is_due = oldest.due_at <= cx.now;
+            let is_wait_over = match self.phase {
+                Phase::Off => return None,
+                Phase::Waiting => is_due && !self.expects_peer,
+                Phase::Ended | Phase::Abandoned => true,
+            };
+            let cluster = if oldest.is_restored {
+                cluster
+            } else {
+                ClusterMatch::Same
+            };
 
-        let due = self.queue.pop_front()?;
-        if waits || self.has_given_up {
+            match cluster {
+                ClusterMatch::Same if is_wait_over => return self.pop_for_sending(cx),
+                ClusterMatch::Unknown if is_wait_over && is_due => self.drop_oldest(cx),
+                ClusterMatch::OtherKey => self.drop_oldest(cx),
+                ClusterMatch::Same | ClusterMatch::Unknown => return None,
+            }
+        }
+    }
+
+    fn pop_for_sending(&mut self, cx: &mut Context) -> Option<QueuedEvent> {
+        let oldest = self.pop(cx)?;
+        if self.phase != Phase::Ended {
             warn!(
                 target: "serf",
                 "Sending user event '{}' before this agent has joined its cluster: members may skip it as old, so \
                  send it again after the join",
-                due.event.name.escape_debug()
+                oldest.event.name.escape_debug()
             );
         }
-        Some(due)
+        Some(oldest)
+    }
+
+    fn drop_oldest(&mut self, cx: &mut Context) {
+        if let Some(oldest) = self.pop(cx) {
+            self.dropped_count += 1;
+            warn!(
+                target: "serf",
+                "Dropping user event '{}', which has waited for the join since an earlier run: this agent has another \
+                 key now, or has not recognised the cluster of that run. Send it again if it is meant for this cluster",
+                oldest.event.name.escape_debug()
+            );
+        }
+    }
+
+    fn pop(&mut self, cx: &mut Context) -> Option<QueuedEvent> {
+        let oldest = self.queue.pop_front()?;
+        cx.emit_record(|| Record::ForgetEarlyEvent(oldest.event.number));
+        Some(oldest)
+    }
+
+    /// Delivers the events that have waited too long to this node's own listeners, and keeps them queued for the cluster.
+    /// Listeners see the Lamport times that the events would get at this `clock`, which does not advance.
+    pub fn deliver_overdue(&mut self, cx: &mut Context, clock: u64) {
+        if self.phase == Phase::Off {
+            return;
+        }
+        for (ltime, queued) in (clock..).zip(&mut self.queue) {
+            if queued.event.is_handled || cx.now < queued.due_at {
+                continue;
+            }
+            queued.event.is_handled = true;
+            cx.emit_record(|| Record::EarlyEvent(queued.event.clone()));
+            warn!(
+                target: "serf",
+                "Handling user event '{}' on this host only: the other members get it once this agent has joined its \
+                 cluster",
+                queued.event.name.escape_debug()
+            );
+            cx.emit_event(Event::User {
+                ltime,
+                name: queued.event.name.clone(),
+                payload: queued.event.payload.clone(),
+                coalesce: queued.event.coalesce && !queued.must_drop_coalesce_flag(cx),
+            });
+        }
+    }
+
+    /// Sets the timer for the next time at which an event becomes due, or the wait ends.
+    pub fn set_timer(&self, cx: &mut Context) {
+        if self.phase == Phase::Off || self.queue.is_empty() {
+            return;
+        }
+        let deadlines = self.queue.iter().map(|queued| queued.due_at);
+        let deadlines = deadlines.chain(self.end_of_wait());
+        if let Some(next) = deadlines.filter(|deadline| cx.now < *deadline).min() {
+            cx.timers.set_earliest(next, Timer::EarlyEvents);
+        }
+    }
+
+    /// Emits a record for each queued event, to fill an empty snapshot.
+    pub fn record_all(&self, cx: &mut Context) {
+        for queued in &self.queue {
+            cx.emit_record(|| Record::EarlyEvent(queued.event.clone()));
+        }
     }
 
     pub fn len(&self) -> usize {
         self.queue.len()
+    }
+
+    fn end_of_wait(&self) -> Option<Time> {
+        Some(self.first_peer_at? + WAIT_AFTER_FIRST_PEER)
     }
 }

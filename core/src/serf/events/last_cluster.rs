@@ -90,6 +90,17 @@ enum NewcomerState {
     NothingToSkip,
 }
 
+/// Whether this node is in the cluster of its last run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClusterMatch {
+    /// The node has recognised that cluster, or the last run had no members.
+    Same,
+    /// The node has not recognised it so far.
+    Unknown,
+    /// The keyring lacks the primary key of the last run.
+    OtherKey,
+}
+
 /// A peer's state from a push/pull, with the circumstances of that push/pull.
 pub(in crate::serf) struct PeerState<'a> {
     pub state: &'a PushPullState<'a>,
@@ -168,6 +179,19 @@ impl LastCluster {
     /// Returns true if the last run had members, and its primary key is no longer in the keyring.
     pub fn has_primary_key_changed(&self) -> bool {
         !self.has_same_key && !self.former_members.is_empty()
+    }
+
+    /// Tells whether the early events of the last run are meant for the current members.
+    pub fn cluster_match(&self) -> ClusterMatch {
+        // The proof that releases the withheld events would lose these whenever half of the members are new.
+        let is_recognised = self.former_members.is_empty() || self.rejoined_at.is_some();
+        if !self.has_same_key {
+            ClusterMatch::OtherKey
+        } else if is_recognised && !self.is_among_reinstalled_hosts() {
+            ClusterMatch::Same
+        } else {
+            ClusterMatch::Unknown
+        }
     }
 
     /// Returns true while this node looks for the members of its last run, and has not left them for good.
@@ -316,7 +340,7 @@ impl LastCluster {
                 let has_unchanged_member = knows_most && self.installs.unchanged_count > 0;
                 is_last_cluster &= knew_me || history == HistoryMatch::Same || has_unchanged_member;
             }
-            if is_proved && self.must_withhold_from_reinstalled_hosts(admission) {
+            if is_proved && !admission.withheld_events.is_empty() && self.is_among_reinstalled_hosts() {
                 is_proved = false;
                 if peer.is_full_state {
                     self.installs
@@ -353,11 +377,9 @@ impl LastCluster {
             && peer.state.event_ltime <= admission.withheld_end()
     }
 
-    /// Returns true if this node has withheld events, and the names that it shares with the peer belong to other hosts now.
-    fn must_withhold_from_reinstalled_hosts(&self, admission: &Admission) -> bool {
-        !admission.withheld_events.is_empty()
-            && self.installs.are_all_reinstalled()
-            && !self.was_listed_as_failed
+    /// Returns true if the names that this node shares with its peers belong to other hosts now.
+    fn is_among_reinstalled_hosts(&self) -> bool {
+        self.installs.are_all_reinstalled() && !self.was_listed_as_failed
     }
 
     /// Returns true if this node was in the peer's cluster before this join, so that the join must skip no

@@ -95,7 +95,7 @@ impl UserEvents {
             admission,
             last_cluster: LastCluster::new(persisted, &cx.config, cx.now),
             ordering: EventOrder::new(persisted),
-            early: EarlyEvents::default(),
+            early: EarlyEvents::new(cx.now, persisted),
             absence: Absence::new(&cx.config, persisted.marks.event),
             reassigned: ReassignedEvents::new(cx.now, &cx.config.profile),
             clock_at_start: persisted.marks.event,
@@ -225,7 +225,7 @@ impl UserEvents {
         self.ordering.needs_delivery_pass = true;
     }
 
-    /// Emits a record for each delivered event in the ring, to fill an empty snapshot.
+    /// Emits a record for each delivered event in the ring and each early event, to fill an empty snapshot.
     pub fn record_all(&self, cx: &mut Context) {
         let handled = self
             .cache
@@ -234,6 +234,7 @@ impl UserEvents {
         for event in handled {
             self.cache.write_to_snapshot(cx, event);
         }
+        self.early.record_all(cx);
     }
 
     /// Handles a gossiped user event. If it is new, queues it for delivery and rebroadcasts `message`.

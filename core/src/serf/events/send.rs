@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::UserEvents;
 use super::admission::Source;
-use super::early::UnstampedEvent;
 use super::order::deliver_event;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
@@ -26,6 +25,8 @@ pub(in crate::serf) struct JoinProgress {
     pub has_peer: bool,
     /// True if the node need not expect a peer, because it is the first of its cluster.
     pub is_first_node_of_cluster: bool,
+    /// True if the node has seeds, or members of its last run, to wait for.
+    pub expects_peer: bool,
     /// True once the first attempt to join has ended, whether it succeeded or not.
     pub has_attempt_ended: bool,
 }
@@ -42,8 +43,8 @@ impl UserEvents {
     /// Sends a user event, or queues it until the join.
     ///
     /// # Errors
-    /// When the event is too large, or this node has left. The messages are Serf's. After an error, nothing has
-    /// changed.
+    /// When the event is too large or this node has left, with Serf's messages, or when too many events wait for the
+    /// join. After an error, nothing has changed.
     pub fn send(
         &mut self,
         cx: &mut Context,
@@ -67,21 +68,18 @@ impl UserEvents {
             ))
         };
         check(name.len() + payload.len(), "user event", "sane", "before")?;
-        let event = UnstampedEvent {
-            name: name.to_owned(),
-            payload: payload.to_vec(),
+        let event = UserEvent {
+            ltime: self.cache.clock.time(),
+            name,
+            payload,
             coalesce,
         };
-        let message = user_message(&SerfMessage::UserEvent(event.with_ltime(self.cache.clock.time())));
+        let message = user_message(&SerfMessage::UserEvent(event));
         check(message.len() - 1, "encoded user event", "reasonable", "after")?;
 
         if self.early.is_queueing(cx.now) {
-            self.early.push(cx, event);
-            return Ok(());
+            return self.early.push(cx, name, payload, coalesce);
         }
-        // Flush the queued events first, so that this one does not overtake them.
-        self.early.stop_waiting_for_join();
-        self.send_early_events(cx);
 
         let reuses_ltime = self.reusable_ltime.take().is_some_and(|(opened, by, at)| {
             let is_open = opened + 1 == self.cache.clock.time()
@@ -100,13 +98,15 @@ impl UserEvents {
         } else {
             clock.stamp()
         };
-        self.broadcast(cx, event.with_ltime(ltime));
+        let event = UserEvent { ltime, ..event };
+        let previous = self.accept_own(cx, event, false);
+        self.sent.gossip_now(cx, event, previous);
         Ok(())
     }
 
-    /// Starts to queue this node's events until it has joined.
-    pub fn start_queueing(&mut self, now: Time) {
-        self.early.start_queueing(now);
+    /// Starts to queue this node's events until it has joined, if it `expects_join`.
+    pub fn start_queueing(&mut self, expects_join: bool) {
+        self.early.enable(expects_join);
     }
 
     /// Stops queueing events once the node has joined and caught up. Call this after each input.
@@ -116,13 +116,14 @@ impl UserEvents {
         } else {
             progress.is_first_node_of_cluster
         };
+        self.early.expects_peer = progress.expects_peer;
         self.early
             .update_join_progress(now, progress.has_peer, is_current && progress.has_attempt_ended);
     }
 
-    /// Stops waiting for the join: all queued events become due, and new ones are not queued.
-    pub fn stop_waiting_for_join(&mut self) {
-        self.early.stop_waiting_for_join();
+    /// Makes the queued events due, unless the next run can take them over.
+    pub fn prepare_for_stop(&mut self, now: Time, is_recording: bool) {
+        self.early.prepare_for_stop(now, is_recording);
     }
 
     /// The number of events that wait for the join.
@@ -130,29 +131,38 @@ impl UserEvents {
         self.early.len()
     }
 
-    /// Assigns Lamport times to the queued events that are due, and sends them.
+    /// The number of early events of the last run that were dropped, because they may be another cluster's.
+    pub fn dropped_early_event_count(&self) -> usize {
+        self.early.dropped_count
+    }
+
+    /// Assigns Lamport times to the queued events whose wait is over, and sends them. Delivers the overdue others locally.
     pub fn send_early_events(&mut self, cx: &mut Context) {
-        while let Some(due) = self.early.pop_due(cx) {
-            let mut event = due.event.with_ltime(self.cache.clock.stamp());
-            if due.must_drop_coalesce_flag(cx) {
-                event.coalesce = false;
-                let previous = self.deliver_locally(cx, event);
+        if self.is_stopped {
+            return;
+        }
+        while let Some(queued) = self.early.pop_sendable(cx, self.last_cluster.cluster_match()) {
+            let is_delayed = queued.must_drop_coalesce_flag(cx);
+            let event = UserEvent {
+                ltime: self.cache.clock.stamp(),
+                name: &queued.event.name,
+                payload: &queued.event.payload,
+                coalesce: queued.event.coalesce && !is_delayed,
+            };
+            let previous = self.accept_own(cx, event, queued.event.is_handled);
+            if is_delayed {
                 self.sent.gossip_paced(cx, event, previous);
             } else {
-                self.broadcast(cx, event);
+                self.sent.gossip_now(cx, event, previous);
             }
         }
+        self.early.deliver_overdue(cx, self.cache.clock.time());
+        self.early.set_timer(cx);
     }
 
-    /// Delivers an event of this node locally, and gossips it.
-    fn broadcast(&mut self, cx: &mut Context, event: UserEvent<'_>) {
-        let previous = self.deliver_locally(cx, event);
-        self.sent.gossip_now(cx, event, previous);
-    }
-
-    /// Delivers an event of this node locally. Returns a reference to the node's previous event, if
-    /// push/pulls still carry that one.
-    fn deliver_locally(&mut self, cx: &mut Context, event: UserEvent<'_>) -> Option<Previous> {
+    /// Caches and stores an event of this node, and delivers it locally unless it `is_handled`. Returns a reference to the
+    /// node's previous event, if push/pulls still carry that one.
+    fn accept_own(&mut self, cx: &mut Context, event: UserEvent<'_>, is_handled: bool) -> Option<Previous> {
         let previous = self
             .sent
             .last()
@@ -162,7 +172,11 @@ impl UserEvents {
         // now.
         if let Some(seen) = self.accept(cx, &event, Source::NotGossip, || previous) {
             self.cache.set_previous(&seen, previous);
-            deliver_event(cx, &self.cache, seen, event.coalesce);
+            if is_handled {
+                self.cache.write_to_snapshot(cx, &seen);
+            } else {
+                deliver_event(cx, &self.cache, seen, event.coalesce);
+            }
         }
         previous
     }

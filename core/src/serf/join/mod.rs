@@ -130,6 +130,12 @@ impl Dialer {
         self.is_seed
     }
 
+    /// Returns true if seeds are configured, or a user's join is in progress.
+    pub fn has_hosts_to_join(&self) -> bool {
+        let is_command = |purpose: &JoinPurpose| matches!(purpose, JoinPurpose::Command { .. });
+        !self.seeds.names().is_empty() || self.joins.values().any(is_command)
+    }
+
     /// Returns true if the last look-up of the seeds has found this address.
     pub fn has_seed_at(&self, addr: SocketAddr) -> bool {
         self.targets.contains(&TargetId::Seed(addr))

@@ -68,6 +68,8 @@ pub(super) struct Queries {
     clock_sync: ClockSync,
     /// The time at which this run started. The last run may have handled any query that is older.
     started_at: Time,
+    /// The longest time for which a query that is being received may have waited unread.
+    pub receive_delay: Duration,
     own: own::OwnQueries,
     filters: Filters,
 }
@@ -84,6 +86,7 @@ impl Queries {
             open: OpenQueries::default(),
             clock_sync: ClockSync::new(persisted.marks.query),
             started_at: cx.now,
+            receive_delay: Duration::ZERO,
             own: own::OwnQueries::default(),
             filters: Filters::default(),
         };
@@ -152,6 +155,12 @@ impl Queries {
             cx.log_refusal(format_args!(
                 "query '{name}' at Lamport time {ltime}: too far ahead"
             ));
+            return false;
+        }
+
+        let timeout = Duration::from_nanos(u64::try_from(query.timeout_ns).unwrap_or(0));
+        if timeout < self.receive_delay && !cx.is_me(query.source_node) {
+            debug!(target: "serf", "ignoring query {name}, which may have expired while the agent was starting");
             return false;
         }
 

@@ -25,6 +25,8 @@ pub struct PersistedState {
     pub events: Vec<SeenEvent>,
     /// Recent queries, for duplicate detection, in any order.
     pub queries: Vec<QueryKey>,
+    /// This node's user events that wait for its join, in any order.
+    pub early_events: Vec<EarlyEvent>,
 }
 
 impl PersistedState {
@@ -99,8 +101,23 @@ pub struct SeenEvent {
     pub payload: Box<[u8]>,
 }
 
-/// One change to the snapshot. It replaces an earlier record of the same member, or of the event with the
-/// same Lamport time and index.
+/// A user event that this node has accepted before its join. It has no Lamport time yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EarlyEvent {
+    /// The event's position among those that wait. Lower numbers are sent first.
+    pub number: u64,
+    /// The event's name.
+    pub name: String,
+    /// The event's payload.
+    pub payload: Vec<u8>,
+    /// True if receivers may coalesce the event.
+    pub coalesce: bool,
+    /// True if this node's own listeners have had the event, so that only the other members still need it.
+    pub is_handled: bool,
+}
+
+/// One change to the snapshot. It replaces an earlier record of the same member, of the event with the
+/// same Lamport time and index, or of the early event with the same number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// A member joined or changed.
@@ -115,6 +132,10 @@ pub enum Record {
     Query(QueryKey),
     /// Delete the queries with this Lamport time.
     ForgetQueries(u64),
+    /// This event waits for the join.
+    EarlyEvent(EarlyEvent),
+    /// The early event with this number no longer waits.
+    ForgetEarlyEvent(u64),
 }
 
 /// Ends an atomic batch of records. The store must write all of them or none, so that no stored record is
@@ -139,6 +160,7 @@ pub struct InMemoryStore {
     members: BTreeMap<Arc<str>, MemberRecord>,
     events: BTreeMap<(u64, u32), SeenEvent>,
     queries: BTreeSet<QueryKey>,
+    early_events: BTreeMap<u64, EarlyEvent>,
 }
 
 impl InMemoryStore {
@@ -164,6 +186,12 @@ impl InMemoryStore {
                 self.queries.insert(query);
             }
             Record::ForgetQueries(ltime) => self.queries.retain(|(held, _)| *held != ltime),
+            Record::EarlyEvent(event) => {
+                self.early_events.insert(event.number, event);
+            }
+            Record::ForgetEarlyEvent(number) => {
+                self.early_events.remove(&number);
+            }
         }
     }
 
@@ -174,6 +202,7 @@ impl InMemoryStore {
             members: self.members.values().cloned().collect(),
             events: self.events.values().cloned().collect(),
             queries: self.queries.iter().copied().collect(),
+            early_events: self.early_events.values().cloned().collect(),
         }
     }
 }

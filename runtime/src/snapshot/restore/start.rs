@@ -94,6 +94,9 @@ fn open_directory(
         forget_outdated_state(path, &mut changes, loaded);
     }
     let runs = resumable_runs(stored_runs, is_bypassed || has_later_run, &mut changes, loaded);
+    if loaded.is_foreign || is_bypassed || has_later_run {
+        drop_early_events(&mut changes, loaded);
+    }
     if matches!(&store, Ok(Some(store)) if store.has_outdated_runs()) {
         let path = path.display();
         loaded.warnings.push(format!(
@@ -258,6 +261,18 @@ fn resumable_runs(
         ));
     }
     Runs::new(own)
+}
+
+/// Removes the events that wait for the join from `loaded`, and adds their removal to `changes`.
+fn drop_early_events(changes: &mut Batch, loaded: &mut Loaded) {
+    for event in mem::take(&mut loaded.memory.early_events) {
+        changes.note(Record::ForgetEarlyEvent(event.number));
+        loaded.warnings.push(format!(
+            "dropping user event '{}' in the snapshot, which waited for a join: it belongs to another node, or is out \
+             of date",
+            event.name.escape_debug()
+        ));
+    }
 }
 
 /// Starts the thread that writes the snapshot as `owner`, and notes that owner's install ID in `loaded`.

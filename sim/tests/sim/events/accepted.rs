@@ -175,7 +175,9 @@ fn an_event_at_boot_waits_only_while_a_join_is_pending() {
 
         let start = world.now();
         retry_join(&mut world, itself, seeds);
-        world.run_until(millis(70_000), |world| delivered_names(world, itself) == ["up"]);
+        world.run_until(millis(70_000), |world| {
+            delivered_names(world, itself) == ["up"] || !world.host(itself).unstamped_deliveries().is_empty()
+        });
         let waited = world.now().since(start);
         assert!(
             (millis(wait)..=millis(wait + 100)).contains(&waited),
@@ -201,21 +203,22 @@ fn an_event_at_boot_reaches_a_seed_that_starts_after_the_first_tries_to_join() {
 }
 
 #[test]
-fn queued_boot_events_keep_their_order_on_overflow_leave_and_timeout() {
+fn without_a_snapshot_queued_boot_events_keep_their_order_on_leave_and_timeout() {
     for leaves in [false, true] {
         let (mut world, _) = cluster(1, 1);
         let host = add_stopped_host(&mut world);
+        world.host_mut(host).config.records = false;
         start_expecting_seeds(&mut world, host);
         world.run_for(millis(55_000));
         let too_large = world.ask(host, event("large", &"x".repeat(500), false));
         assert!(matches!(too_large, Answer::Failed(_)));
 
-        let mut names: Vec<String> = (0..258).map(|number| number.to_string()).collect();
+        let mut names: Vec<String> = (0..255).map(|number| number.to_string()).collect();
         for name in &names {
             send(&mut world, host, name);
         }
         world.run_for(millis(6000));
-        assert_eq!(delivered_names(&world, host), names[..2]);
+        assert!(delivered_names(&world, host).is_empty());
 
         if leaves {
             world.command(host, Command::Leave);

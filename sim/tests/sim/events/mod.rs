@@ -1,6 +1,7 @@
 //! User events and queries: delivery, order and catching up.
 
 mod accepted;
+mod before_join;
 mod bursts;
 mod coalescing;
 mod delivery;

@@ -213,12 +213,13 @@ impl MovedHost {
         self.world.start(self.host);
     }
 
-    /// Sends `v3`, and waits until it has its Lamport time.
+    /// Sends `v3`, and waits until the host has handled it.
     fn send(&mut self) {
         let host = self.host;
         send(&mut self.world, host, &["v3"]);
-        let is_sent = |world: &World| versions(world, host).len() == 3;
-        assert!(self.world.run_until(secs(61), is_sent));
+        let is_handled =
+            |world: &World| versions(world, host).len() + world.host(host).unstamped_deliveries().len() == 3;
+        assert!(self.world.run_until(secs(61), is_handled));
     }
 
     fn join(&mut self) {
@@ -294,17 +295,16 @@ fn a_moved_host_that_sends_after_its_join_causes_no_stall() {
     case.assert_delivered_after(2, &["v3"]);
 }
 
-/// Until its first contact, a moved host cannot tell its situation from an outage.
+/// The event waits for the first contact, which shows that its predecessor belongs to another cluster.
 #[test]
-fn a_moved_host_that_sends_before_its_join_causes_one_gap_timeout() {
+fn a_moved_host_that_sends_before_its_join_causes_no_stall() {
     let mut case = MovedHost::from_cluster_of(2);
     case.restart();
 
     case.send();
     case.join();
 
-    case.assert_delivered_after(30, &[]);
-    case.assert_delivered_after(5, &["v3"]);
+    case.assert_delivered_after(2, &["v3"]);
     send(&mut case.world, case.host, &["v4"]);
     case.assert_delivered_after(2, &["v3", "v4"]);
 }

@@ -280,7 +280,7 @@ fn the_size_of_an_event_is_limited_before_and_after_encoding() {
 
 /// A leave ends the wait at once. With the profile option `as_serf`, there is no wait.
 #[test]
-fn an_event_waits_at_most_a_minute_for_the_first_join() {
+fn without_a_host_to_join_an_event_waits_for_a_minute_or_a_stop_without_a_snapshot() {
     let queueing = |mut node: TestNode| {
         node.serf.queue_events_until_joined(true);
         node.serf.user_event("own", b"", false).unwrap();
@@ -295,7 +295,9 @@ fn an_event_waits_at_most_a_minute_for_the_first_join() {
     node.expect(&sent);
 
     let mut node = queueing(new_node());
-    node.serf.begin_leave(node.now, Token(1));
+    node.serf.flush_queued_events(node.now, true);
+    node.expect(&[]);
+    node.serf.flush_queued_events(node.now, false);
     node.expect(&sent);
 
     queueing(new_node().behaving_as_serf()).expect(&sent);
@@ -308,6 +310,6 @@ fn a_delayed_event_stays_coalescable_only_in_a_same_name_burst() {
     for name in ["other", "deploy", "deploy"] {
         serf.user_event(name, b"", true).unwrap();
     }
-    serf.flush_queued_events(at_millis(10_000));
+    serf.flush_queued_events(at_millis(10_000), false);
     assert_eq!(coalescing_flags(&mut serf), [false, true, true]);
 }

@@ -161,7 +161,7 @@ fn after_an_outage_at_most_32_events_since_the_last_contact_are_regossiped() {
         // A second outage neither drops nor speeds up the pending events.
         serf.contact_regained(at_millis(42), at_millis(42));
         assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated.min(1));
-        serf.flush_queued_events(at_millis(42));
+        serf.flush_queued_events(at_millis(42), false);
         assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated);
     }
 }
@@ -205,7 +205,7 @@ fn events_delayed_by_the_join_lose_their_coalesce_flag_except_in_bursts() {
             serf.user_event(name, b"", coalesce).unwrap();
         }
 
-        serf.events.stop_waiting_for_join();
+        serf.events.prepare_for_stop(at_millis(10_000), false);
         serf.send_early_events(at_millis(10_000));
 
         assert_eq!(serf.cx.broadcasts.events.len(), at_once, "{commands:?}");
@@ -239,7 +239,7 @@ fn a_full_gossip_queue_blocks_events_until_it_drains_or_the_node_leaves() {
 }
 
 #[test]
-fn events_are_queued_until_the_join_a_timeout_or_the_queue_limit() {
+fn a_node_that_knows_no_host_to_join_queues_events_until_a_join_or_a_timeout() {
     // The number of events, whether a peer has answered and the join has ended, the time, and the events that are sent.
     for (events, has_peer, has_joined, millis, sent) in [
         (1, false, false, 59_999, 0),
@@ -247,7 +247,7 @@ fn events_are_queued_until_the_join_a_timeout_or_the_queue_limit() {
         (1, true, false, 999, 0),
         (1, true, false, 1000, 1),
         (1, true, true, 0, 1),
-        (257, false, false, 0, 1),
+        (256, false, false, 0, 0),
     ] {
         let mut serf = fresh_node();
         serf.queue_events_until_joined(true);

@@ -1,0 +1,328 @@
+//! An event that waits for the join survives a restart and a long outage, and reaches only the sender's own cluster.
+
+use fyrd_core::serf::{Answer, Command, RetryJoin, Seeds};
+use fyrd_sim::check::{ExactlyOnce, Watch};
+use fyrd_sim::fault::Fault;
+use fyrd_sim::{Disk, HostId, World};
+
+use crate::support::{delivered_names, key, lossy_world, millis, secs, user_event};
+
+/// Adds a host with a snapshot. It is down.
+fn add_host(world: &mut World) -> HostId {
+    let host = world.add_with(&format!("n{}", world.hosts().count()), |config| {
+        config.records = true;
+        config.rejoin_after_leave = true;
+    });
+    world.crash(host);
+    host
+}
+
+fn start_with_seed(world: &mut World, host: HostId, seed: HostId) {
+    world.host_mut(host).has_seeds = true;
+    world.start(host);
+    let retry = Some(RetryJoin {
+        names: vec![world.host(seed).name().to_owned()],
+        every: secs(5),
+        max: None,
+    });
+    let joined = Vec::new();
+    world.seeds(host, Seeds { joined, retry });
+}
+
+fn add_cluster(world: &mut World, count: usize) -> Vec<HostId> {
+    let hosts: Vec<HostId> = (0..count).map(|_| add_host(world)).collect();
+    for &host in &hosts {
+        start_with_seed(world, host, hosts[0]);
+    }
+    world.run_for(secs(30));
+    assert!(world.all_alive(&hosts));
+    hosts
+}
+
+fn send(world: &mut World, host: HostId, name: &str) {
+    assert_eq!(world.ask(host, user_event(name, "")), Answer::Done);
+}
+
+/// A cluster of three, whose last host has restarted behind a partition. It has missed the event `missed`, and its own
+/// event `boot` waits.
+fn cluster_with_waiting_event() -> (World, Vec<HostId>, HostId) {
+    let mut world = lossy_world(1, "wan");
+    let mut others = add_cluster(&mut world, 3);
+    let sender = others.pop().unwrap();
+    world.crash(sender);
+    send(&mut world, others[0], "missed");
+    world.net.links.partition(&[sender], &others);
+    world.run_for(secs(60));
+    world.start(sender);
+    send(&mut world, sender, "boot");
+    (world, others, sender)
+}
+
+fn handled_before_join(world: &World, host: HostId) -> Vec<&str> {
+    let deliveries = world.host(host).unstamped_deliveries().iter();
+    deliveries.map(|(_, name)| name.as_str()).collect()
+}
+
+fn checker() -> Watch {
+    Watch::with(vec![Box::new(ExactlyOnce::default())])
+}
+
+#[test]
+fn a_waiting_event_is_handled_once_everywhere_however_its_sender_exits() {
+    let exits: [fn(&mut World, HostId); 3] = [World::crash, World::stop, |world, host| {
+        world.ask(host, Command::Leave);
+        world.stop(host);
+    }];
+    for (number, exit) in exits.into_iter().enumerate() {
+        for wait in [0, 600] {
+            let (mut world, others, sender) = cluster_with_waiting_event();
+            for _ in 0..2 {
+                world.run_for(secs(wait));
+                exit(&mut world, sender);
+                world.start(sender);
+            }
+            send(&mut world, sender, "next");
+            world.net.links.heal();
+            world.run_for(secs(50));
+            world.crash(sender);
+            world.start(sender);
+            world.run_for(secs(120));
+
+            let case = format!("exit {number} after {wait} s");
+            for &host in others.iter().chain([&sender]) {
+                assert_eq!(
+                    delivered_names(&world, host),
+                    ["missed", "boot", "next"],
+                    "{case}"
+                );
+            }
+            assert_eq!(
+                handled_before_join(&world, sender),
+                ["boot"][..usize::from(wait > 0)]
+            );
+        }
+    }
+}
+
+/// A member that has joined in the meantime would skip an event with the sender's old Lamport time.
+#[test]
+fn after_60_seconds_the_sender_handles_its_events_and_the_cluster_gets_them_at_the_join() {
+    let (mut world, mut others, sender) = cluster_with_waiting_event();
+    world.run_for(millis(59_999));
+    assert!(handled_before_join(&world, sender).is_empty());
+    world.run_for(millis(2));
+    assert_eq!(handled_before_join(&world, sender), ["boot"]);
+    send(&mut world, sender, "later");
+    assert_eq!(handled_before_join(&world, sender), ["boot", "later"]);
+
+    let new = add_host(&mut world);
+    world.net.links.partition(&[sender], &[new]);
+    start_with_seed(&mut world, new, others[0]);
+    world.run_for(secs(600));
+    world.net.links.heal();
+    world.run_for(secs(400));
+
+    assert_eq!(delivered_names(&world, new), ["boot", "later"]);
+    others.push(sender);
+    for host in others {
+        assert_eq!(delivered_names(&world, host), ["missed", "boot", "later"]);
+    }
+}
+
+#[test]
+fn an_event_is_refused_while_256_wait_and_none_is_lost() {
+    let (mut world, others, sender) = cluster_with_waiting_event();
+    let mut names = vec!["missed".to_owned(), "boot".to_owned()];
+    for number in 1..256 {
+        names.push(number.to_string());
+        send(&mut world, sender, &number.to_string());
+    }
+    for _ in 0..2 {
+        assert!(matches!(
+            world.ask(sender, user_event("refused", "")),
+            Answer::Failed(_)
+        ));
+        world.run_for(secs(70));
+    }
+
+    world.net.links.heal();
+    world.run_for(secs(200));
+    send(&mut world, sender, "accepted");
+    names.push("accepted".to_owned());
+    world.run_for(secs(30));
+    assert_eq!(delivered_names(&world, others[0]), names);
+}
+
+#[test]
+fn the_command_waits_for_a_working_disk_but_not_for_a_broken_one() {
+    for (disk, wait) in [
+        (Disk::Slow(millis(100)), 100),
+        (Disk::Hangs, 250),
+        (Disk::Fails, 0),
+    ] {
+        let (mut world, _, sender) = cluster_with_waiting_event();
+        world.set_disk(sender, disk);
+        let start = world.now();
+        let command = world.command(sender, user_event("second", ""));
+        world.run_for(secs(1));
+        assert_eq!(
+            world.host(sender).answers[&command],
+            (start + millis(wait), Answer::Done)
+        );
+    }
+}
+
+#[test]
+fn an_event_that_a_full_disk_has_refused_is_stored_when_there_is_room() {
+    let (mut world, others, sender) = cluster_with_waiting_event();
+    world.set_disk(sender, Disk::Fails);
+    send(&mut world, sender, "second");
+    world.set_disk(sender, Disk::Swift);
+    world.crash(sender);
+    world.net.links.heal();
+    world.start(sender);
+    world.run_for(secs(30));
+    assert_eq!(delivered_names(&world, others[0]), ["missed", "boot", "second"]);
+}
+
+#[test]
+fn a_host_that_stops_with_a_failed_disk_handles_its_waiting_events() {
+    let (mut world, _, sender) = cluster_with_waiting_event();
+    world.set_disk(sender, Disk::Fails);
+    world.stop(sender);
+    assert_eq!(delivered_names(&world, sender), ["boot"]);
+}
+
+/// The host is its own seed, or has only discovery.
+#[test]
+fn a_lone_first_host_refuses_no_event_and_keeps_none_for_a_newcomer() {
+    for is_own_seed in [true, false] {
+        let mut world = lossy_world(1, "wan");
+        let [first, new] = [(); 2].map(|()| add_host(&mut world));
+        if is_own_seed {
+            start_with_seed(&mut world, first, first);
+        } else {
+            world.host_mut(first).has_seeds = true;
+            world.start(first);
+        }
+        send(&mut world, first, "boot");
+        world.run_for(secs(61));
+        for number in 0..300 {
+            send(&mut world, first, &number.to_string());
+        }
+        assert_eq!(delivered_names(&world, first).len(), 301);
+
+        world.run_for(secs(600));
+        start_with_seed(&mut world, new, first);
+        world.run_for(secs(120));
+        assert!(world.all_alive(&[first, new]));
+        assert_eq!(delivered_names(&world, new), [""; 0]);
+    }
+}
+
+#[test]
+fn the_last_host_of_a_cluster_stops_waiting_once_it_joins_its_own_address() {
+    let (mut world, _, sender) = cluster_with_waiting_event();
+    world.run_for(secs(70));
+    world.join_without_replay(sender, sender);
+    world.run_for(secs(5));
+    send(&mut world, sender, "next");
+    assert_eq!(world.node(sender).events_awaiting_join_count(), 0);
+    assert_eq!(delivered_names(&world, sender), ["boot", "next"]);
+}
+
+#[test]
+fn a_host_that_is_moved_to_another_cluster_drops_its_waiting_events() {
+    for change in ["seed", "key", "name"] {
+        let (mut world, former, sender) = cluster_with_waiting_event();
+        world.crash(sender);
+        former.iter().for_each(|&host| world.crash(host));
+        let strangers = add_cluster(&mut world, 2);
+        world.net.links.heal();
+        if change == "key" {
+            for &host in strangers.iter().chain([&sender]) {
+                world.set_key(host, Some(key(2)));
+            }
+        } else if change == "name" {
+            world.rename(sender, "clone");
+        }
+
+        start_with_seed(&mut world, sender, strangers[0]);
+        send(&mut world, sender, "new");
+        world.run_for(secs(120));
+        world.crash(sender);
+        world.start(sender);
+        world.run_for(secs(120));
+        assert_eq!(delivered_names(&world, strangers[1]), ["new"], "{change}");
+    }
+}
+
+#[test]
+fn a_restored_event_reaches_a_cluster_in_which_most_members_are_new() {
+    let (mut world, others, sender) = cluster_with_waiting_event();
+    world.crash(sender);
+    let new = [(); 3].map(|()| add_host(&mut world));
+    for host in new {
+        start_with_seed(&mut world, host, others[0]);
+    }
+    world.run_for(secs(30));
+    world.net.links.heal();
+    world.start(sender);
+    world.run_for(secs(30));
+    assert_eq!(delivered_names(&world, new[0]), ["boot"]);
+}
+
+#[test]
+fn a_rebuilt_cluster_gets_no_waiting_event_of_an_earlier_run() {
+    let (mut world, others, sender) = cluster_with_waiting_event();
+    world.crash(sender);
+    for &host in &others {
+        world.crash(host);
+        world.replace_disk(host);
+    }
+    for &host in &others {
+        start_with_seed(&mut world, host, others[0]);
+    }
+    world.run_for(secs(30));
+    world.net.links.heal();
+    world.start(sender);
+    world.run_for(secs(120));
+    assert!(world.all_alive(&[sender, others[0]]));
+    assert!(!delivered_names(&world, others[0]).contains(&"boot".to_owned()));
+}
+
+#[test]
+fn the_checker_detects_a_waiting_event_that_a_restart_loses_or_repeats() {
+    let [seed, sender] = [0, 1].map(HostId);
+    for (fault, finding) in [
+        (None, "[]"),
+        (
+            Some(Fault::SkipEarlyEvents(sender)),
+            "n1 has lost event 'boot' in a crash",
+        ),
+        (
+            Some(Fault::KeepEarlyEvents(sender)),
+            "n1 has restored event 'boot', which it had sent",
+        ),
+    ] {
+        let mut world = lossy_world(1, "wan");
+        assert_eq!([(); 2].map(|()| add_host(&mut world)), [seed, sender]);
+        if let Some(fault) = fault {
+            world.plant(fault);
+        }
+        let mut watch = checker();
+        start_with_seed(&mut world, sender, seed);
+        send(&mut world, sender, "boot");
+        watch.run_for(&mut world, secs(70));
+        world.start(seed);
+        for _ in 0..2 {
+            world.crash(sender);
+            start_with_seed(&mut world, sender, seed);
+            watch.run_for(&mut world, secs(70));
+        }
+
+        let found = format!("{:?}", watch.findings());
+        assert!(found.contains(finding), "{found}");
+        assert!(fault.is_some() || watch.exemptions().is_empty());
+    }
+}
