@@ -56,10 +56,17 @@ impl Run {
     /// While `away` is down, up to two of the other hosts are reinstalled in turn. The first one stays as it is.
     fn return_to_changed_cluster(&mut self, away: HostId, others: &[HostId]) {
         let departure = self.depart(away, others);
+        // A retired host cannot tell a cluster in which half of the names are new from another one
+        // (docs/limitations.md#the-receiver-was-new-or-offline).
+        let mut renames_left = match departure {
+            Departure::Leave => (others.len() - 1) / 2,
+            _ => others.len(),
+        };
         for &host in others[1..].iter().take(self.rng.random_range(0..=2)) {
             self.take_down(host);
             self.run_random_time(1..60_000);
-            let is_renamed = self.rng.random_ratio(1, 3);
+            let is_renamed = self.rng.random_ratio(1, 3) && renames_left > 0;
+            renames_left -= usize::from(is_renamed);
             self.reinstall(host, is_renamed);
             self.world.start(host);
             self.join_manually(host, others[0]);

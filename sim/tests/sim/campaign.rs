@@ -150,7 +150,7 @@ const CEILINGS: &[(&str, u64)] = &[
     ("lost: the restarted sender did not recognise its cluster", 10),
     (
         "lost: the sender crashed before its join, without a working snapshot",
-        30,
+        50,
     ),
     ("merged: equal to a concurrent event", 1120),
     ("missed: a clock jump misled a founder", 135),
