@@ -58,7 +58,9 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let stats = client.stats().await.unwrap_or_default();
         rpc::show_list_warnings(terminal, &stats);
         if stats::WAITING_FOR_JOIN.get(&stats).is_some() {
-            terminal.help("Note: the event waits for the agent to join its cluster. Its handlers on this host run within 60 s.\n");
+            terminal.help(
+                "Note: the event waits for the agent to join its cluster. Its handlers on this host run within 60 s.\n",
+            );
             if stats::SNAPSHOT_STATE.get(&stats) != Some(stats::RECORDING) {
                 terminal.help(
                     "Warning: the agent has no working snapshot, so the event is lost if it stops before the join\n",
