@@ -77,6 +77,8 @@ pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> V
         let started = start_times.get(&member.name).copied();
         let age = now.since(since.unwrap_or(now).max(started.unwrap_or(Time::ZERO)));
         MemberReport {
+            // Both are taken now, because the wait for other members can last seconds.
+            uptime: started.map_or(0, |started| now.since(started).as_secs()),
             age: age.as_secs(),
             age_millis: age.subsec_millis(),
             ..report

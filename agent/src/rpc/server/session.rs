@@ -170,7 +170,8 @@ impl<B: Backend> Session<B> {
                 reply.acknowledge(result).await?;
             }
             Request::Stats => {
-                let (error, stats) = split_error(backend.stats(has_full_access).await);
+                let stats = reply.outbox.flush_if_slow(backend.stats(has_full_access)).await?;
+                let (error, stats) = split_error(stats);
                 reply.outbox.buffer(reply.seq, &error, Some(&stats)).await?;
             }
             Request::Handlers => {

@@ -456,7 +456,8 @@ class LargeTest(BrowserTest):
         page.press("/")
         for query, names in [
             ("drained", "c"),
-            ("fail", "b"),
+            ("failed", "b"),
+            ("re", "d"),
             ("status=alive", "a"),
             ("status=ready", "a"),
             ("unready", "cd"),
@@ -560,6 +561,21 @@ class LargeTest(BrowserTest):
         page.tab_to("fra 30 of 30 ready · 80 ms")
         page.press(Keys.ENTER)
         until(lambda: page.names() and all("fra" in name for name in page.names()), "only this site is listed", page.names)
+
+    def test_a_site_whose_members_failed_before_the_join_is_counted(self):
+        cluster = self.cluster(6, sites=["fra", "nyc"], in_trouble=False)
+        own = {"name": "fra", "own": False, "members": 3, "ready": 3, "rtt": None, "silent_since": None}
+        cluster.this["sites"] = {"tag": "dc", "list": [own], "misplaced": []}
+        for member in cluster.members:
+            if member["tags"]["dc"] == "nyc":
+                member.update(status="failed", ready=False)
+        page = self.browser
+        page.open(cluster.address)
+        until(lambda: "nyc 0 of 3 ready" in page.text(), "the site has a button", page.text)
+
+    def test_a_payload_of_many_lines_leaves_room_for_other_events(self):
+        self.show_events([{"payload": "line\n" * 300}])
+        self.assertLess(self.browser.script("return document.querySelector('#events li').offsetHeight"), 400)
 
     def test_checks_that_fail_are_shown(self):
         cluster = self.cluster(5, in_trouble=False)
