@@ -297,6 +297,46 @@ fn a_new_submodule_is_deployed_and_does_not_prevent_a_rollback() {
 
 #[test]
 #[ignore = "tools"]
+fn a_submodule_that_the_version_lacks_is_removed_unless_it_has_edits() {
+    let site = with_new_submodule();
+    site.assert_deploys("v2", "v2");
+    site.run("echo edited >site/library/page").success();
+    site.assert_fails("v1", "submodule library cannot be removed");
+
+    site.run("git -C site submodule foreach --recursive git reset --hard")
+        .success();
+    site.assert_deploys("v1", "v1");
+    site.run("test ! -e site/library").success();
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_submodule_can_become_ordinary_files_and_back() {
+    let site = with_new_submodule();
+    site.run("cd origin; git rm -q library; mkdir library; echo vendored >library/page")
+        .success();
+    site.commit("v3", "git tag v3");
+    for _ in 0..2 {
+        site.assert_deploys("v2", "v2");
+        site.run("grep v1 site/library/page").success();
+        site.assert_deploys("v3", "v3");
+        site.run("grep vendored site/library/page").success();
+    }
+}
+
+#[test]
+#[ignore = "tools"]
+fn an_unpushed_submodule_commit_on_another_branch_does_not_fail_the_deploy() {
+    let site = with_new_submodule();
+    site.assert_deploys("v2", "v2");
+    site.run("git -C origin/library commit -q --allow-empty -m unpushed; git -C origin checkout -qb draft")
+        .success();
+    site.commit("draft", "true");
+    site.assert_deploys("v2", "v2");
+}
+
+#[test]
+#[ignore = "tools"]
 fn an_unreachable_submodule_fails_the_deploy_until_a_version_corrects_its_url() {
     let site = with_new_submodule();
     site.run("mv library moved").success();

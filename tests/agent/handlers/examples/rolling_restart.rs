@@ -111,6 +111,46 @@ fn a_first_host_that_was_off_begins_a_chain_that_no_other_host_has_begun() {
     assert!(has_restarted(&hosts[0]));
 }
 
+/// Runs the script as the agent does for an event with this payload and the Lamport time 7. It sends no events.
+fn handle(host: &Agent, payload: &str, variables: &str) {
+    host.write("fyrd-hook", r#"[ "$1" != event ] || { echo "$*" >>sent; exit; }"#);
+    let script = format!(
+        "export SERF_SELF_NAME={} SERF_SELF_ROLE=web SERF_USER_LTIME=7 {variables}; echo {payload} | sh ./handler",
+        host.name()
+    );
+    let mut shell = std::process::Command::new("sh");
+    super::output_of(shell.args(["-c", &script]).current_dir(host.file(""))).success();
+}
+
+#[test]
+fn rolling_restarts_of_two_services_with_one_lamport_time_both_begin() {
+    let host = start(web_host("a"));
+    for payload in ["web", "php", "web a 7", "php a 7"] {
+        handle(&host, payload, "STATE_DIRECTORY=state");
+    }
+    assert_eq!(
+        host.read("calls"),
+        "start web\nrestart web\nstart php\nrestart php\n"
+    );
+}
+
+#[test]
+fn a_rolling_restart_begins_without_a_writable_state_directory() {
+    let host = start(web_host("a"));
+    handle(&host, "web", "STATE_DIRECTORY= HOME=/dev/null/home");
+    assert!(has_restarted(&host), "{}", host.read("output"));
+}
+
+#[test]
+fn a_host_that_waits_for_its_join_neither_claims_nor_begins_a_rolling_restart() {
+    let mut seed = start(web_host("a"));
+    seed.kill();
+    let host = start(web_host("b").arg(format!("-retry-join={}", seed.address())));
+    host.cli(&["event", "rolling-restart", "web"]).success();
+    handle(&host, "web", "STATE_DIRECTORY=state");
+    assert_eq!(host.read("sent") + &host.read("calls"), "");
+}
+
 #[test]
 fn a_host_that_an_operator_has_drained_is_skipped_and_stays_drained() {
     let hosts = cluster(["a", "b", "c"]);
