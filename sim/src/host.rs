@@ -314,7 +314,7 @@ impl Host {
         self.power = Power::Up;
         self.is_silent = false;
         #[cfg(feature = "campaign")]
-        self.note_start(net, &config.memory);
+        self.note_start(net, &config);
         self.create_endpoint(net, config, former);
         self.queue_events_until_joined(net);
         self.load_host_keys(net);
@@ -390,7 +390,7 @@ impl Host {
     /// Ends the host's node without a leave.
     pub(super) fn crash(&mut self, net: &mut Net) {
         #[cfg(feature = "campaign")]
-        self.note_crash();
+        self.note_crash(net);
         self.store.crash(net);
         if self.config.records {
             self.forgotten

@@ -74,6 +74,9 @@ pub struct Net {
     pub(super) trace: Trace,
     /// The interned names, addresses and tags of members, shared by all nodes.
     pub(super) pool: FactsPool,
+    /// The names under which a host has restarted without the snapshot of that name.
+    #[cfg(feature = "campaign")]
+    pub(super) reinstalled: std::collections::BTreeSet<String>,
     pub(super) tap: Option<Vec<Tapped>>,
     tunnels: Tunnels,
     interfaces: Interfaces,
@@ -101,6 +104,8 @@ impl Net {
             rng: Xoshiro256PlusPlus::seed_from_u64(config.seed),
             trace: Trace::default(),
             pool: FactsPool::shared(),
+            #[cfg(feature = "campaign")]
+            reinstalled: std::collections::BTreeSet::new(),
             tap: None,
             tunnels: Tunnels::default(),
             interfaces: Interfaces::default(),

@@ -54,7 +54,7 @@ impl Node {
         self.serf.events_awaiting_join_count()
     }
 
-    /// The number of the last run's waiting events that were dropped, because they may be another cluster's.
+    /// The number of waiting events that were dropped, because they may not be meant for the current members.
     #[doc(hidden)]
     pub fn dropped_early_event_count(&self) -> usize {
         self.serf.dropped_early_event_count()

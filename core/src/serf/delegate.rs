@@ -26,7 +26,7 @@ use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::MessageSelection;
 use crate::time::Time;
 use crate::wire::previous::Predecessors;
-use crate::wire::ranges::Ranges;
+use crate::wire::ranges::{NO_EVENTS, Ranges};
 use crate::wire::{
     EventFlags, FLAG_ACK, PushNodeState, PushPullState, SerfMessage, WireCoordinate, WireFailure,
     add_failures, failures_in, non_utf8_event_ltime,
@@ -416,6 +416,11 @@ impl Delegate for Serf {
         self.merge_push_pull(now, state, ignore_old, false);
     }
 
+    fn prepare_reply(&mut self, state: &[u8]) {
+        // A new peer skips the Lamport times below the clock in the reply, so it will not wait for the dropped events.
+        self.drop_events_that_predate_peer(state);
+    }
+
     fn merge_request(&mut self, now: Time, state: &[u8]) {
         self.merge_push_pull(now, state, false, true);
     }
@@ -485,6 +490,7 @@ impl Serf {
             return;
         }
 
+        self.drop_events_that_predate_peer(state);
         self.members.clock.witness(seen(remote.ltime));
         self.queries.clock.witness(seen(remote.query_ltime));
         self.queries.sync_clocks(&mut self.cx);
@@ -543,6 +549,30 @@ impl Serf {
             self.members.reset_own_join_time(&self.cx);
         }
         self.dialer.fast_dial_until = self.events.up_to_date_peer_deadline(now);
+    }
+
+    /// Drops the waiting events that this node has already handled, if this is the state of its first peer, and that peer
+    /// is new and alone. A host runs no event from before its join.
+    fn drop_events_that_predate_peer(&mut self, state: &[u8]) {
+        if !self.events.has_handled_events_for_first_peer() {
+            return;
+        }
+        let Ok(SerfMessage::PushPull(remote)) = SerfMessage::decode(state) else {
+            return;
+        };
+
+        let ranges = Ranges::of(state);
+        let is_alone = if ranges == Ranges::default() {
+            let names = remote.status_ltimes.iter().map(|(name, _)| *name);
+            names.filter(|name| !self.cx.is_me(name)).count() == 1
+        } else {
+            ranges.event_floor == NO_EVENTS && !ranges.is_read_only
+        };
+        // A peer that has started from its snapshot reports that it is behind.
+        let is_new = remote.event_ltime <= 1 && EventFlags::of(state).behind == 0;
+        if is_alone && is_new {
+            self.events.drop_handled_early_events(&mut self.cx);
+        }
     }
 
     /// Returns true if this state lists no live member besides those that a user is joining again.

@@ -221,15 +221,15 @@ impl Serf {
     /// each input, and before each new event.
     pub(crate) fn send_early_events(&mut self, now: Time) {
         self.cx.now = now;
+        // A leave drops the seeds.
+        let has_hosts_to_join = self.cx.is_leaving || self.dialer.has_hosts_to_join();
         let progress = JoinProgress {
             has_peer: self.members.is_in_cluster(),
             // A node that has completed a push/pull and is still alone has joined its own address.
             is_first_node_of_cluster: !self.dialer.is_rejoining
                 && (self.is_seed() || self.members.has_completed_push_pull()),
-            // A leave drops the seeds. A user who joins the node to its own address gives up its former members.
-            expects_peer: self.cx.is_leaving
-                || self.dialer.has_hosts_to_join()
-                || (self.dialer.is_rejoining && !self.members.has_completed_push_pull()),
+            has_finished_joining: self.members.has_completed_push_pull() && !has_hosts_to_join,
+            expects_peer: has_hosts_to_join || self.dialer.is_rejoining,
             has_attempt_ended: self.dialer.has_join_attempt_ended(),
         };
         self.events.update_join_progress(now, progress);
@@ -252,7 +252,7 @@ impl Serf {
         self.events.events_awaiting_join_count()
     }
 
-    /// The number of early events of the last run that were dropped, because they may be another cluster's.
+    /// The number of early events that were dropped, because they may not be meant for the current members.
     pub(crate) fn dropped_early_event_count(&self) -> usize {
         self.events.dropped_early_event_count()
     }

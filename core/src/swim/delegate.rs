@@ -194,6 +194,9 @@ pub trait Delegate {
     /// Called with the peer's part of a push/pull. `ignore_old` is true if the push/pull is a join of this
     /// node that ignores older events.
     fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool);
+    /// Called with the peer's part of a push/pull that it has started, before this node encodes its reply.
+    #[doc(hidden)]
+    fn prepare_reply(&mut self, _state: &[u8]) {}
     /// Like [`Delegate::merge_state`], for a push/pull that the peer has started.
     #[doc(hidden)]
     fn merge_request(&mut self, now: Time, state: &[u8]) {

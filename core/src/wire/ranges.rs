@@ -4,6 +4,9 @@
 use super::serf_state::add_field;
 use crate::msgpack::{AtMost, Nested, OmitEmpty, Plain, Reader, table};
 
+/// The event floor of a request that wants no events.
+pub(crate) const NO_EVENTS: u64 = u64::MAX;
+
 /// The payload of a stream ping's ack if its sender accepts range digests.
 pub(crate) const ACCEPTS_RANGES: &[u8] = b"R";
 

@@ -26,6 +26,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use super::batch::Batch;
+use super::cursor::Cursor;
 use super::early_events;
 use super::leave::SeedsHash;
 use super::runs::{Run, RunId};
@@ -196,41 +197,6 @@ fn checksum(key: &[u8], value: &[u8]) -> u64 {
     hasher.update(key);
     hasher.update(value);
     u64::from(hasher.finalize())
-}
-
-/// Reads the fields of an entry one after the other.
-pub(super) struct Cursor<'a>(pub &'a [u8]);
-
-impl<'a> Cursor<'a> {
-    pub fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
-        Some(taken)
-    }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.bytes(N)?.try_into().ok()
-    }
-
-    pub fn u8(&mut self) -> Option<u8> {
-        self.array().map(u8::from_be_bytes)
-    }
-
-    pub fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_be_bytes)
-    }
-
-    pub fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_be_bytes)
-    }
-
-    pub fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_be_bytes)
-    }
-
-    pub fn u128(&mut self) -> Option<u128> {
-        self.array().map(u128::from_be_bytes)
-    }
 }
 
 /// True if this Lamport time can be genuine. Peers can push a clock beyond [`MAX_LTIME`] by one

@@ -4,7 +4,7 @@
 //! they cannot reappear long after a downgrade. The joined parts of an entry are: flags u8, name length u16, name,
 //! payload.
 
-use super::codec::Cursor;
+use super::cursor::Cursor;
 use super::runs::RunId;
 use fyrd_core::node::memory::EarlyEvent;
 

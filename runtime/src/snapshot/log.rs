@@ -30,7 +30,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
-use super::codec::{self, Change, Checkpoint, Cursor, RUNS_TREE};
+use super::codec::{self, Change, Checkpoint, RUNS_TREE};
+use super::cursor::Cursor;
 use super::error::StorageError;
 use super::files;
 use super::image::{Entries, Image, Owner};

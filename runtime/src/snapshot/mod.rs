@@ -20,6 +20,7 @@
 mod backlog;
 mod batch;
 mod codec;
+mod cursor;
 mod directory;
 mod disk;
 mod drain;

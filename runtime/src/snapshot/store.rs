@@ -20,6 +20,7 @@ use sled::{Transactional, Tree};
 use super::SCHEMA;
 use super::batch::Batch;
 use super::codec::{self, Change, Checkpoint, MEMBERS_TREE, RUNS_TREE, SEEN_TREE};
+use super::cursor::Cursor;
 use super::early_events;
 use super::error::{StorageError, catch_sled_panic, close};
 use super::files;
@@ -180,7 +181,7 @@ impl Store {
     /// Reads all entries up to the first corrupt one.
     pub fn read(&mut self) -> Result<Image, StorageError> {
         let meta = |key: &str| Ok::<_, sled::Error>(self.meta.get(key)?.unwrap_or_default());
-        match codec::Cursor(&meta("schema")?).u32() {
+        match Cursor(&meta("schema")?).u32() {
             Some(SCHEMA) => {}
             Some(schema) if schema > SCHEMA => return Err(StorageError::Newer(schema)),
             _ if self.members.is_empty() && self.seen.is_empty() => return Err(StorageError::Empty),
@@ -199,7 +200,7 @@ impl Store {
 
         let owner = Owner {
             node: String::from_utf8_lossy(&meta("node")?).into_owned(),
-            identity: codec::Cursor(&meta("identity")?).u128().unwrap_or_default(),
+            identity: Cursor(&meta("identity")?).u128().unwrap_or_default(),
         };
         let left = meta("left")?.first().is_some_and(|left| *left != 0);
         let checkpoint = self.clocks.get(CHECKPOINT_KEY)?;

@@ -379,6 +379,8 @@ mod tests {
         }
 
         let mut start = Start {
+            remembered: std::collections::BTreeSet::new(),
+            is_rekeyed_or_retired: false,
             at: time(10),
             local_time: Time::ZERO,
             restored,

@@ -1,19 +1,22 @@
 //! Logs the user events that a host was asked to send, so that checkers notice even an event that no host delivers.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Host;
 use crate::net::Net;
 use crate::{Disk, HostId};
-use fyrd_core::node::memory::{EarlyEvent, PersistedState, SeenEvent};
+use fyrd_core::node::memory::{EarlyEvent, SeenEvent};
 use fyrd_core::node::{CommandId, Node};
-use fyrd_core::serf::{Answer, Command, Event, MemberStatus};
+use fyrd_core::serf::{Answer, Command, Event, MemberStatus, NodeConfig};
 use fyrd_core::time::Time;
 
 /// The longest time for which an event waits for the join before its sender handles it (docs/events.md#events-at-boot).
 pub(crate) const JOIN_WAIT: Duration = Duration::from_secs(60);
+
+/// The exemption for a restored event that its sender drops.
+const UNRECOGNISED: &str = "lost: the restarted sender did not recognise its cluster";
 
 /// What a listener sees of an event: Lamport time, name and payload.
 pub(crate) type Key = (u64, String, Vec<u8>);
@@ -45,6 +48,10 @@ pub(crate) struct Start {
     pub event_floor: u64,
     /// True if the host looks for the members in its snapshot.
     pub expects_to_rejoin: bool,
+    /// The names of the members in the snapshot.
+    pub remembered: BTreeSet<Arc<str>>,
+    /// True if the host has another key than in its last run, or has left that run's cluster for good.
+    pub is_rekeyed_or_retired: bool,
 }
 
 /// An event that has no Lamport time yet.
@@ -61,6 +68,8 @@ struct Unsent {
     is_handled: bool,
     /// True if the sender's snapshot must have the event.
     is_stored: bool,
+    /// True if an earlier run has accepted the event.
+    is_restored: bool,
 }
 
 impl Unsent {
@@ -86,10 +95,12 @@ pub(crate) struct Log {
     unsent: VecDeque<Unsent>,
     /// The times and names of the events that the host has handled before they had a Lamport time.
     unstamped_deliveries: Vec<(Time, String)>,
-    /// The number of restored events that the node had dropped at the last input.
+    /// The number of waiting events that the node had dropped at the last input.
     dropped: usize,
     /// True if the disk may have lagged behind the node at the last crash.
     was_disk_behind: bool,
+    /// True if the host may have been in another cluster at the last crash.
+    was_in_other_cluster: bool,
 }
 
 impl Log {
@@ -108,6 +119,7 @@ impl Log {
                 coalesce: *coalesce,
                 is_handled: false,
                 is_stored: false,
+                is_restored: false,
             });
         }
     }
@@ -154,15 +166,19 @@ impl Log {
                 coalesce: event.coalesce,
                 is_handled: event.is_handled,
                 is_stored: true,
+                is_restored: true,
             });
         }
 
         for lost in waited.iter().filter(|event| event.command.is_none()) {
-            self.anomalies.push(if lost.is_stored {
-                Anomaly::Bug(format!("has lost event '{}' in a crash", lost.name))
-            } else {
-                Anomaly::Excused("lost: the sender crashed before its join, without a working snapshot")
-            });
+            self.anomalies
+                .push(if lost.is_restored && self.was_in_other_cluster {
+                    Anomaly::Excused(UNRECOGNISED)
+                } else if lost.is_stored {
+                    Anomaly::Bug(format!("has lost event '{}' in a crash", lost.name))
+                } else {
+                    Anomaly::Excused("lost: the sender crashed before its join, without a working snapshot")
+                });
         }
         self.dropped = 0;
     }
@@ -174,10 +190,22 @@ impl Host {
         &self.sent.unstamped_deliveries
     }
 
-    pub(super) fn note_crash(&mut self) {
+    pub(super) fn note_crash(&mut self, net: &Net) {
         if let Some(node) = self.node() {
             self.sent.was_disk_behind = !node.vouches() || self.store.disk() != Disk::Swift;
+            self.sent.was_in_other_cluster = self.sent.has_unsent() && self.may_be_in_other_cluster(net);
         }
+    }
+
+    /// Returns true if the host was rekeyed or retired, or has met a host that is not in its snapshot or was reinstalled.
+    fn may_be_in_other_cluster(&self, net: &Net) -> bool {
+        let (Some(node), Some(start)) = (self.node(), self.sent.starts.last()) else {
+            return false;
+        };
+        let is_stranger = |name: &str| !start.remembered.contains(name) || net.reinstalled.contains(name);
+        let members = node.members();
+        let mut peers = members.iter().filter(|member| *member.name != *self.name());
+        start.is_rekeyed_or_retired || (node.stats().has_merged && peers.any(|peer| is_stranger(&peer.name)))
     }
 
     /// Logs that a command for an event has succeeded or failed.
@@ -225,7 +253,18 @@ impl Host {
     }
 
     /// Logs a start from this snapshot.
-    pub(super) fn note_start(&mut self, net: &Net, persisted: &PersistedState) {
+    pub(super) fn note_start(&mut self, net: &mut Net, config: &NodeConfig) {
+        let persisted = &config.memory;
+        if self.is_renamed || (persisted.marks.event == 0 && !self.sent.starts.is_empty()) {
+            net.reinstalled.insert(self.name().to_owned());
+        }
+        let keys = self.keyring().zip(self.last_primary.as_ref());
+        let is_rekeyed = keys.is_some_and(|(ring, last)| !ring.contains(last));
+        let remembered = persisted
+            .members
+            .iter()
+            .map(|member| Arc::clone(&member.facts.name));
+
         self.sent.restore(self.clock(net), &persisted.early_events);
         let mut members = persisted.members.iter();
         let start = Start {
@@ -234,6 +273,8 @@ impl Host {
             restored: persisted.events.clone(),
             event_floor: persisted.marks.event_floor,
             expects_to_rejoin: members.any(|member| *member.facts.name != *self.name()),
+            remembered: remembered.collect(),
+            is_rekeyed_or_retired: is_rekeyed || (config.left && !config.rejoin_after_leave),
         };
         self.sent.starts.push(start);
     }
@@ -264,9 +305,15 @@ impl Host {
                 .is_some_and(|start| now.since(start.local_time) < JOIN_WAIT);
 
         for _ in std::mem::replace(&mut self.sent.dropped, dropped)..dropped {
-            self.sent.unsent.pop_front();
-            let reason = "lost: the restarted sender did not recognise its cluster";
-            self.sent.anomalies.push(Anomaly::Excused(reason));
+            let event = self.sent.unsent.pop_front().expect("a dropped event has waited");
+            let anomaly = match self.may_be_in_other_cluster(net) {
+                true if event.is_restored => Anomaly::Excused(UNRECOGNISED),
+                true if event.is_handled => {
+                    Anomaly::Excused("lost: handled before the sender's first peer was installed")
+                }
+                _ => Anomaly::Bug(format!("has dropped event '{}' without a reason", event.name)),
+            };
+            self.sent.anomalies.push(anomaly);
         }
 
         let count = self.sent.unsent.len() - waiting;

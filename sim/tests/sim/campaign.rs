@@ -147,6 +147,7 @@ const CEILINGS: &[(&str, u64)] = &[
     ("late: the sender restored another host's later event", 10),
     ("late: through a Serf member", 30),
     ("late: too large to name its predecessor", 10),
+    ("lost: handled before the sender's first peer was installed", 20),
     ("lost: the restarted sender did not recognise its cluster", 10),
     (
         "lost: the sender crashed before its join, without a working snapshot",

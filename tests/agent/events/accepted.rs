@@ -170,6 +170,76 @@ fn an_event_reaches_the_cluster_after_a_late_join_and_runs_once_on_its_sender() 
     wait_for_deploys(&[&b], &["v2", "v3", "v1", "v4"]);
 }
 
+/// The Lamport time that the agent's next event gets.
+fn event_time(agent: &Agent) -> u64 {
+    agent.info()["serf"]["event_time"].parse().unwrap()
+}
+
+#[test]
+fn a_survivor_that_joins_its_own_address_stops_waiting_and_reuses_no_lamport_time() {
+    let [_a, mut b] = cluster_with_waiting_event();
+    let first_time = event_time(&b);
+    wait_for_deploys(&[&b], &["v2"]);
+    stop(&mut b, "TERM");
+    b.restart();
+    b.cli(&["join", &b.address()]).success();
+
+    assert!(!deploy(&b, "v3").contains(DEFERRED_WARNING));
+    wait_for_deploys(&[&b], &["v2", "v3"]);
+    assert_eq!(event_time(&b), first_time + 2);
+}
+
+#[test]
+fn a_new_host_does_not_run_an_event_that_its_first_peer_has_handled_alone() {
+    let [_a, b] = cluster_with_waiting_event();
+    let first_time = event_time(&b);
+    wait_for_deploys(&[&b], &["v2"]);
+    let c = builder("c").join(&b).start();
+    wait_all_alive(&[&b, &c]);
+
+    deploy(&b, "v3");
+    until("the new host has run v3", || c.read("runs").contains("v3"));
+    assert_eq!(c.lines("runs"), ["v3"]);
+    assert_eq!(event_time(&b), first_time + 2);
+}
+
+#[test]
+fn a_retired_host_sends_no_waiting_event_to_its_next_cluster() {
+    let [mut seed, other] = ["seed", "other"].map(|name| builder(name).start());
+    stop(&mut seed, "TERM");
+    let mut b = builder("b")
+        .arg(format!("-retry-join={}", seed.address()))
+        .start();
+    deploy(&b, "old");
+    b.cli(&["leave"]).success();
+    b.wait_for_exit();
+
+    b.set_args(flags(&[&format!("-retry-join={}", other.address())]));
+    b.restart();
+    deploy(&b, "new");
+    until("the event arrives", || other.read("runs").contains("new"));
+    assert_eq!(other.lines("runs"), ["new"]);
+    b.wait_for_log("has left its cluster permanently");
+}
+
+#[test]
+fn a_moved_host_that_is_killed_sends_no_waiting_event_to_its_new_cluster() {
+    let [_a, mut b] = cluster_with_waiting_event();
+    b.kill();
+    let other = builder("other").start();
+    deploy(&other, "own");
+    b.set_args(flags(&[&format!("-retry-join={}", other.address())]));
+    b.restart();
+    wait_all_alive(&[&b, &other]);
+    // The command waits for the snapshot, which then has the new member too.
+    deploy(&b, "new");
+    b.kill();
+
+    b.restart();
+    until("the event arrives", || other.read("runs").contains("new"));
+    assert_eq!(other.lines("runs"), ["own", "new"]);
+}
+
 #[test]
 fn an_event_is_refused_while_256_wait_for_the_join() {
     let [_a, b] = cluster_with_waiting_event();

@@ -35,11 +35,19 @@ pub(super) struct QueuedEvent {
     due_at: Time,
     /// True if an earlier run has accepted the event.
     is_restored: bool,
+    /// True while the snapshot must not have the event, because the node is among hosts that it has not recognised.
+    is_hidden_from_next_run: bool,
     /// True if several coalescable events with this name are queued, all within one coalescing period.
     is_in_burst: bool,
 }
 
 impl QueuedEvent {
+    fn record(&self, cx: &mut Context) {
+        if !self.is_hidden_from_next_run {
+            cx.emit_record(|| Record::EarlyEvent(self.event.clone()));
+        }
+    }
+
     /// Returns true if the event must be sent without its coalescing flag: it has waited so long that
     /// receivers could merge it with one submitted more than a period later. A burst keeps the flag, so that
     /// its handler runs once.
@@ -74,8 +82,10 @@ pub(super) struct EarlyEvents {
     pub expects_peer: bool,
     /// The events in the order in which they were submitted.
     queue: VecDeque<QueuedEvent>,
-    /// The number of restored events that were dropped in this run.
+    /// The number of events that were dropped in this run.
     pub dropped_count: usize,
+    /// The Lamport time after those that listeners have seen with the dropped events.
+    dropped_ltimes_end: u64,
 }
 
 impl EarlyEvents {
@@ -88,6 +98,7 @@ impl EarlyEvents {
             queued_at: now,
             due_at: now + LOCAL_WAIT_MAX,
             is_restored: true,
+            is_hidden_from_next_run: false,
             is_in_burst: false,
         };
         EarlyEvents {
@@ -97,6 +108,7 @@ impl EarlyEvents {
             expects_peer: false,
             queue: events.into_iter().map(restore).collect(),
             dropped_count: 0,
+            dropped_ltimes_end: persisted.marks.event.max(1),
         }
     }
 
@@ -150,6 +162,7 @@ impl EarlyEvents {
             queued_at: cx.now,
             due_at: cx.now + LOCAL_WAIT_MAX,
             is_restored: false,
+            is_hidden_from_next_run: false,
             is_in_burst,
         });
 
@@ -217,8 +230,10 @@ impl EarlyEvents {
 
             match cluster {
                 ClusterMatch::Same if is_wait_over => return self.pop_for_sending(cx),
-                ClusterMatch::Unknown if is_wait_over && is_due => self.drop_oldest(cx),
-                ClusterMatch::OtherKey => self.drop_oldest(cx),
+                ClusterMatch::Unknown if is_wait_over && is_due => {
+                    self.drop_oldest(cx, "has not recognised the cluster of the run that accepted it");
+                }
+                ClusterMatch::OtherKey => self.drop_oldest(cx, "has another key now"),
                 ClusterMatch::Same | ClusterMatch::Unknown => return None,
             }
         }
@@ -237,13 +252,49 @@ impl EarlyEvents {
         Some(oldest)
     }
 
-    fn drop_oldest(&mut self, cx: &mut Context) {
+    /// Removes the restored events from the snapshot while the node `is_among_strangers`, and stores them again afterwards.
+    /// The next run remembers the current members, and would take them for the cluster that the events are meant for.
+    pub fn hide_restored_from_next_run(&mut self, cx: &mut Context, is_among_strangers: bool) {
+        for queued in self.queue.iter_mut().filter(|queued| queued.is_restored) {
+            if std::mem::replace(&mut queued.is_hidden_from_next_run, is_among_strangers)
+                == is_among_strangers
+            {
+                continue;
+            }
+            if is_among_strangers {
+                cx.emit_record(|| Record::ForgetEarlyEvent(queued.event.number));
+            } else {
+                queued.record(cx);
+            }
+        }
+    }
+
+    /// Returns true if this node's own listeners have had some of the events. Those are the oldest.
+    pub fn has_handled_events(&self) -> bool {
+        self.phase != Phase::Off && self.queue.front().is_some_and(|oldest| oldest.event.is_handled)
+    }
+
+    /// Drops the events that this node has already handled, because they predate its first peer.
+    pub fn drop_handled(&mut self, cx: &mut Context) {
+        while self.has_handled_events() {
+            self.drop_oldest(cx, "has already handled it, and its first peer is a new host");
+        }
+    }
+
+    /// The Lamport time after those that listeners have seen with the dropped events.
+    pub fn dropped_ltimes_end(&self) -> u64 {
+        self.dropped_ltimes_end
+    }
+
+    /// `reason` is a statement about "this agent", without its subject.
+    fn drop_oldest(&mut self, cx: &mut Context, reason: &str) {
         if let Some(oldest) = self.pop(cx) {
             self.dropped_count += 1;
+            self.dropped_ltimes_end += u64::from(oldest.event.is_handled);
             warn!(
                 target: "serf",
-                "Dropping user event '{}', which has waited for the join since an earlier run: this agent has another \
-                 key now, or has not recognised the cluster of that run. Send it again if it is meant for this cluster",
+                "Dropping user event '{}', which has waited for the join: this agent {reason}. Send it again if it is \
+                 meant for the current members",
                 oldest.event.name.escape_debug()
             );
         }
@@ -266,7 +317,7 @@ impl EarlyEvents {
                 continue;
             }
             queued.event.is_handled = true;
-            cx.emit_record(|| Record::EarlyEvent(queued.event.clone()));
+            queued.record(cx);
             warn!(
                 target: "serf",
                 "Handling user event '{}' on this host only: the other members get it once this agent has joined its \
@@ -297,7 +348,7 @@ impl EarlyEvents {
     /// Emits a record for each queued event, to fill an empty snapshot.
     pub fn record_all(&self, cx: &mut Context) {
         for queued in &self.queue {
-            cx.emit_record(|| Record::EarlyEvent(queued.event.clone()));
+            queued.record(cx);
         }
     }
 

@@ -194,6 +194,11 @@ impl LastCluster {
         }
     }
 
+    /// Returns true after the first push/pull with another node.
+    pub fn has_met_peer(&self) -> bool {
+        self.has_met_peer
+    }
+
     /// Returns true while this node looks for the members of its last run, and has not left them for good.
     pub fn expects_to_rejoin(&self) -> bool {
         !self.former_members.is_empty() && !self.has_left_permanently

@@ -69,6 +69,8 @@ pub(super) struct UserEvents {
     last_cluster: LastCluster,
     ordering: EventOrder,
     early: EarlyEvents,
+    /// True if the node has no seeds, and has been joined only to its own address.
+    is_sole_survivor: bool,
     /// Tracks the events that were sent while this node was not a live member.
     absence: Absence,
     /// The events whose `once` handlers another member has run, because peers listed this node as gone.
@@ -96,6 +98,7 @@ impl UserEvents {
             last_cluster: LastCluster::new(persisted, &cx.config, cx.now),
             ordering: EventOrder::new(persisted),
             early: EarlyEvents::new(cx.now, persisted),
+            is_sole_survivor: false,
             absence: Absence::new(&cx.config, persisted.marks.event),
             reassigned: ReassignedEvents::new(cx.now, &cx.config.profile),
             clock_at_start: persisted.marks.event,

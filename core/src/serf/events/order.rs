@@ -234,6 +234,12 @@ impl EventOrder {
         self.skip_to(ltime);
     }
 
+    /// Neither waits for the Lamport times before this one nor counts them as missed, because this node has skipped them.
+    pub fn skip_unused_ltimes(&mut self, end: u64) {
+        self.gap_check_start_ltime = self.gap_check_start_ltime.max(end);
+        self.skip_to(end);
+    }
+
     /// Stops waiting for the Lamport times before this one.
     fn skip_to(&mut self, ltime: u64) {
         self.expected = self.expected.max(ltime);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::UserEvents;
 use super::admission::Source;
+use super::last_cluster::ClusterMatch;
 use super::order::deliver_event;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
@@ -25,6 +26,8 @@ pub(in crate::serf) struct JoinProgress {
     pub has_peer: bool,
     /// True if the node need not expect a peer, because it is the first of its cluster.
     pub is_first_node_of_cluster: bool,
+    /// True if the node has completed a push/pull, possibly with itself, and has no seeds or join in progress.
+    pub has_finished_joining: bool,
     /// True if the node has seeds, or members of its last run, to wait for.
     pub expects_peer: bool,
     /// True once the first attempt to join has ended, whether it succeeded or not.
@@ -117,8 +120,11 @@ impl UserEvents {
             progress.is_first_node_of_cluster
         };
         self.early.expects_peer = progress.expects_peer;
+        // A user who joins the node to its own address gives up its former members.
+        self.is_sole_survivor = progress.has_finished_joining && !self.last_cluster.has_met_peer();
+        let has_joined = self.is_sole_survivor || (is_current && progress.has_attempt_ended);
         self.early
-            .update_join_progress(now, progress.has_peer, is_current && progress.has_attempt_ended);
+            .update_join_progress(now, progress.has_peer, has_joined);
     }
 
     /// Makes the queued events due, unless the next run can take them over.
@@ -131,7 +137,7 @@ impl UserEvents {
         self.early.len()
     }
 
-    /// The number of early events of the last run that were dropped, because they may be another cluster's.
+    /// The number of early events that were dropped, because they may not be meant for the current members.
     pub fn dropped_early_event_count(&self) -> usize {
         self.early.dropped_count
     }
@@ -141,7 +147,15 @@ impl UserEvents {
         if self.is_stopped {
             return;
         }
-        while let Some(queued) = self.early.pop_sendable(cx, self.last_cluster.cluster_match()) {
+        let cluster = match self.last_cluster.cluster_match() {
+            ClusterMatch::Unknown if self.is_sole_survivor => ClusterMatch::Same,
+            cluster => cluster,
+        };
+        let is_among_strangers = cluster == ClusterMatch::Unknown && self.last_cluster.has_met_peer();
+        self.early.hide_restored_from_next_run(cx, is_among_strangers);
+
+        while let Some(queued) = self.early.pop_sendable(cx, cluster) {
+            self.skip_ltimes_of_dropped_events();
             let is_delayed = queued.must_drop_coalesce_flag(cx);
             let event = UserEvent {
                 ltime: self.cache.clock.stamp(),
@@ -156,8 +170,30 @@ impl UserEvents {
                 self.sent.gossip_now(cx, event, previous);
             }
         }
+        self.skip_ltimes_of_dropped_events();
         self.early.deliver_overdue(cx, self.cache.clock.time());
         self.early.set_timer(cx);
+    }
+
+    /// Returns true if this node has handled events that still wait for its first peer.
+    pub fn has_handled_events_for_first_peer(&self) -> bool {
+        self.early.has_handled_events() && !self.last_cluster.has_met_peer() && !self.is_stopped
+    }
+
+    /// Drops the queued events that this node has already handled, because its first peer was installed after them.
+    pub fn drop_handled_early_events(&mut self, cx: &mut Context) {
+        self.early.drop_handled(cx);
+        self.skip_ltimes_of_dropped_events();
+    }
+
+    /// Advances the clock past the Lamport times that handlers have seen with dropped events. A handler that lets the
+    /// newest event win would otherwise skip the next ones.
+    fn skip_ltimes_of_dropped_events(&mut self) {
+        let end = self.early.dropped_ltimes_end();
+        if self.cache.clock.time() < end {
+            self.cache.clock.witness(end - 1);
+            self.ordering.skip_unused_ltimes(end);
+        }
     }
 
     /// Caches and stores an event of this node, and delivers it locally unless it `is_handled`. Returns a reference to the

@@ -132,6 +132,7 @@ impl Detector {
             StreamMessage::PushPull(remote) => {
                 let request = Ranges::of(remote.user_state);
                 if !request.is_last {
+                    cx.delegate.prepare_reply(remote.user_state);
                     let plain = accepts_ranges.then(|| ranges::answer(cx, members, remote, &request));
                     let plain = plain.flatten();
                     let plain = plain.unwrap_or_else(|| self.reply_cache.answer(cx, members, remote));

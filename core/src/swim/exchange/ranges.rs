@@ -20,7 +20,7 @@ use crate::swim::range_request::{List, Request};
 use crate::swim::{Context, encoded};
 use crate::wire::contents::{Contents, Layout, Subject, Summary};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
-use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, Ranges, SAME, SENT};
+use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, NO_EVENTS, Ranges, SAME, SENT};
 
 /// A list with fewer members is sent in full, because that costs less than the additional streams.
 pub(super) const MIN_MEMBERS_FOR_RANGES: usize = 12;
@@ -34,9 +34,6 @@ const RANGE_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of requests in a row to a peer that defers ranges. It is enough for the largest list.
 const ROUNDS_MAX: u32 = 64;
-
-/// The event floor of a request that wants no events.
-const NO_EVENTS: u64 = u64::MAX;
 
 impl List {
     /// The state that this node expects a peer to have: its own, plus the members and events from its last

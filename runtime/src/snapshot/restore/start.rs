@@ -94,8 +94,15 @@ fn open_directory(
         forget_outdated_state(path, &mut changes, loaded);
     }
     let runs = resumable_runs(stored_runs, is_bypassed || has_later_run, &mut changes, loaded);
+    let skips_rejoin = loaded.left && !config.rejoin.applies(loaded.stop);
     if loaded.is_foreign || is_bypassed || has_later_run {
-        drop_early_events(&mut changes, loaded);
+        drop_early_events(
+            "it belongs to another node, or is out of date",
+            &mut changes,
+            loaded,
+        );
+    } else if skips_rejoin && loaded.stop.is_none() {
+        drop_early_events("this node has left its cluster permanently", &mut changes, loaded);
     }
     if matches!(&store, Ok(Some(store)) if store.has_outdated_runs()) {
         let path = path.display();
@@ -104,7 +111,6 @@ fn open_directory(
              meantime"
         ));
     }
-    let skips_rejoin = loaded.left && !config.rejoin.applies(loaded.stop);
     if skips_rejoin && !loaded.memory.members.is_empty() {
         changes.left = true;
         changes.stop = loaded.stop;
@@ -264,12 +270,13 @@ fn resumable_runs(
 }
 
 /// Removes the events that wait for the join from `loaded`, and adds their removal to `changes`.
-fn drop_early_events(changes: &mut Batch, loaded: &mut Loaded) {
+fn drop_early_events(reason: &str, changes: &mut Batch, loaded: &mut Loaded) {
     for event in mem::take(&mut loaded.memory.early_events) {
         changes.note(Record::ForgetEarlyEvent(event.number));
+        // Handlers have seen a Lamport time with this event, so no other event may get it.
+        loaded.memory.marks.event += u64::from(event.is_handled);
         loaded.warnings.push(format!(
-            "dropping user event '{}' in the snapshot, which waited for a join: it belongs to another node, or is out \
-             of date",
+            "dropping user event '{}' in the snapshot, which waited for a join: {reason}",
             event.name.escape_debug()
         ));
     }

@@ -232,6 +232,73 @@ fn the_last_host_of_a_cluster_stops_waiting_once_it_joins_its_own_address() {
 }
 
 #[test]
+fn a_restarted_survivor_that_joins_its_own_address_sends_its_events_at_once() {
+    let (mut world, _, sender) = cluster_with_waiting_event();
+    world.run_for(secs(70));
+    world.stop(sender);
+    world.start(sender);
+    world.join_without_replay(sender, sender);
+    world.run_for(secs(1));
+    assert_eq!(world.node(sender).events_awaiting_join_count(), 0);
+    send(&mut world, sender, "next");
+    assert_eq!(delivered_names(&world, sender), ["boot", "next"]);
+}
+
+#[test]
+fn a_new_first_peer_gets_only_the_events_that_the_sender_has_not_handled() {
+    for (wait, expected) in [(30, &["boot", "next"][..]), (70, &["next"])] {
+        for sender_dials in [false, true] {
+            let mut world = lossy_world(1, "wan");
+            let [sender, new] = [(); 2].map(|()| add_host(&mut world));
+            world.replace_disk(new);
+            start_with_seed(&mut world, sender, new);
+            send(&mut world, sender, "boot");
+            world.run_for(secs(wait));
+            if sender_dials {
+                world.start(new);
+            } else {
+                start_with_seed(&mut world, new, sender);
+            }
+            world.run_for(secs(20));
+            assert_eq!(world.node(sender).marks().event, 2);
+
+            send(&mut world, sender, "next");
+            world.run_for(secs(if sender_dials { 60 } else { 3 }));
+            assert_eq!(delivered_names(&world, new), expected, "{sender_dials}");
+        }
+    }
+}
+
+#[test]
+fn a_seed_that_boots_late_from_its_snapshot_gets_a_handled_event() {
+    let mut world = lossy_world(1, "wan");
+    let seed = add_cluster(&mut world, 1)[0];
+    world.crash(seed);
+    let sender = add_host(&mut world);
+    start_with_seed(&mut world, sender, seed);
+    send(&mut world, sender, "boot");
+    world.run_for(secs(70));
+    start_with_seed(&mut world, seed, seed);
+    world.run_for(secs(30));
+    assert_eq!(delivered_names(&world, seed), ["boot"]);
+}
+
+#[test]
+fn a_moved_host_that_crashes_before_it_drops_its_waiting_events_does_not_send_them() {
+    let (mut world, former, sender) = cluster_with_waiting_event();
+    world.crash(sender);
+    former.iter().for_each(|&host| world.crash(host));
+    let strangers = add_cluster(&mut world, 2);
+    world.net.links.heal();
+    for _ in 0..2 {
+        start_with_seed(&mut world, sender, strangers[0]);
+        world.run_for(secs(20));
+        world.crash(sender);
+    }
+    assert_eq!(delivered_names(&world, strangers[1]), [""; 0]);
+}
+
+#[test]
 fn a_host_that_is_moved_to_another_cluster_drops_its_waiting_events() {
     for change in ["seed", "key", "name"] {
         let (mut world, former, sender) = cluster_with_waiting_event();
@@ -311,6 +378,10 @@ fn the_checker_detects_a_waiting_event_that_a_restart_loses_or_repeats() {
             world.plant(fault);
         }
         let mut watch = checker();
+        // A seed without events or a snapshot would be a new host, which gets no event that the sender has handled.
+        world.start(seed);
+        watch.run_for(&mut world, secs(5));
+        world.crash(seed);
         start_with_seed(&mut world, sender, seed);
         send(&mut world, sender, "boot");
         watch.run_for(&mut world, secs(70));
