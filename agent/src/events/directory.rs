@@ -193,14 +193,18 @@ pub(super) async fn wait_until_written(file: &Path) -> bool {
     true
 }
 
-/// True if a scan would accept this file as a handler, or cannot tell.
-pub(super) async fn is_handler(file: &Path) -> bool {
+/// The handler that a scan would make of the file of `known` now, if any. If the file cannot be read, that is
+/// `known` itself.
+pub(super) async fn reread_handler(file: &Path, known: &HandlerSpec) -> Option<HandlerSpec> {
     let path = file.to_owned();
-    let read = blocking::run(move || match read_file(&path, &mut HeaderCache::default()) {
-        Ok(handler) => handler.is_some(),
-        Err(reason) => IgnoredFile::new(path, &reason).cause != Cause::Invalid,
+    let read = blocking::run(move || {
+        read_file(&path, &mut HeaderCache::default()).map_err(|reason| IgnoredFile::new(path, &reason).cause)
     });
-    read.await.unwrap_or(true)
+    match read.await {
+        Ok(Ok(handler)) => handler,
+        Ok(Err(Cause::Invalid)) => None,
+        Ok(Err(Cause::ReadError | Cause::Held)) | Err(_) => Some(known.clone()),
+    }
 }
 
 /// A file's metadata. Windows cannot execute a file that another program holds, so this waits for that first.

@@ -167,6 +167,8 @@ struct Handler {
     quorum_lock: Mutex<()>,
     /// Since when the handler's file has been missing or not executable.
     file_missing_since: Cell<Option<Instant>>,
+    /// True if the file has ever been missing. Queued runs may then find another file in its place.
+    has_missed_file: Cell<bool>,
     queue_usage: QueueUsage,
     running: Cell<u64>,
     /// Runs that succeeded. This and the next counters are described at [`HandlerStatistics`].
@@ -410,6 +412,16 @@ impl Handlers {
         self.shared.update_schedule(|_| ());
     }
 
+    /// Waits until no run for a member event or a query is queued or running.
+    pub(crate) async fn wait_until_rpc_is_unneeded(&self) {
+        let needs_rpc = |handler: &Rc<Handler>| {
+            handler.queue_usage.has_other_than_user_events() || handler.query_lock.try_lock().is_err()
+        };
+        while self.shared.schedule.borrow().has_member_runs() || self.active.borrow().iter().any(needs_rpc) {
+            sleep(SHUTDOWN_POLL_INTERVAL).await;
+        }
+    }
+
     /// Waits until the scripts for all queued events have started.
     pub async fn wait_until_all_started(&self) {
         let mut waited = true;
@@ -559,6 +571,7 @@ impl Handler {
             query_lock: replaced.map(|old| Rc::clone(&old.query_lock)).unwrap_or_default(),
             quorum_lock: Mutex::default(),
             file_missing_since: Cell::default(),
+            has_missed_file: Cell::default(),
             queue_usage: QueueUsage::default(),
             running: Cell::default(),
             succeeded: Cell::default(),

@@ -1,5 +1,8 @@
 //! What a stop does to the runs for member events and queries (docs/handlers.md#handlers-and-restarts).
 
+use std::time::{Duration, Instant};
+
+use crate::support::port::Port;
 use crate::support::restarts::{plain, send, stop};
 use crate::support::{Agent, AgentBuilder, Kind, run_in_parallel, until, wait_all_alive, wait_for_statuses};
 
@@ -105,18 +108,107 @@ fn a_leave_that_is_still_being_coalesced_runs_after_the_restart_and_the_own_leav
 #[test]
 fn a_leave_that_arrives_while_the_shutdown_waits_for_a_script_runs_after_the_restart() {
     let mut a = watcher().start();
-    start_backend(&a).kill();
+    let mut b = start_backend(&a);
+    let c = plain("c").arg("-profile=local").join(&a).start();
+    wait_all_alive(&[&a, &b, &c]);
+    b.kill();
     until("the failure is handled", || a.read("runs").ends_with('\n'));
+    wait_for_statuses(&[&c], &[("a", "alive"), ("b", "failed"), ("c", "alive")]);
     a.write("runs", "");
     block_queue(&a);
 
     a.signal("INT");
     a.wait_for_log("requesting serf shutdown");
-    a.cli(&["force-leave", "b"]).success();
+    c.cli(&["force-leave", "b"]).success();
+    // Members no longer gossip to a host that has left, so this takes a push/pull.
+    c.cli(&["join", &a.address()]).success();
     a.wait_for_exit();
     release_queue(&a);
     a.restart();
     assert_eq!(take_runs(&a), [format!("member-leave {INPUT_FOR_B}")]);
+}
+
+/// Makes `b` leave, and waits until the agent has queued its runs for that.
+fn queue_leave(agent: &Agent, mut backend: Agent) {
+    backend.cli(&["leave"]).success();
+    backend.wait_for_exit();
+    agent.wait_for_log("Received event: member-leave");
+}
+
+#[test]
+fn a_stored_leave_does_not_wait_for_a_seed() {
+    let seed = Port::reserve();
+    let mut a = watcher()
+        .arg(format!("-retry-join=127.0.0.1:{}", seed.number()))
+        .start();
+    let b = start_backend(&a);
+    block_queue(&a);
+    queue_leave(&a, b);
+    stop(&mut a, "INT");
+    release_queue(&a);
+
+    a.restart();
+    let restarted = Instant::now();
+    until("the leave is handled", || a.read("runs").contains(INPUT_FOR_B));
+    assert!(restarted.elapsed() < Duration::from_secs(30));
+}
+
+#[test]
+fn with_independent_order_a_stored_leave_runs_before_the_members_new_join() {
+    let config = r#"{"handler_order": "independent", "event_handlers": [
+        "member-join=cut -f1 | grep -x b | sed 's/^/add /' >>runs",
+        "member-leave,user:slow=if [ $SERF_EVENT = user ]; then touch hold; while [ -e hold ]; do sleep 0.05; done; else echo remove $(cut -f1) >>runs; fi",
+        "user:mark=touch mark"
+    ]}"#;
+    let builder = plain("a").with_file("c.json", config);
+    let mut a = builder.args(["-profile=local", "-config-file=c.json"]).start();
+    let b = start_backend(&a);
+    block_queue(&a);
+    queue_leave(&a, b);
+    stop(&mut a, "KILL");
+    a.write("runs", "");
+
+    let joins = a.log_count("Received event: member-join");
+    a.restart();
+    a.wait_for_log_count("Received event: member-join", joins + 1);
+    let _b = start_backend(&a);
+    a.wait_for_log_count("Received event: member-join", joins + 2);
+    send(&a, "mark");
+    until("other handlers still get user events", || a.file("mark").exists());
+
+    release_queue(&a);
+    until("both have run", || a.lines("runs").len() == 2);
+    assert_eq!(a.lines("runs"), ["remove b", "add b"]);
+}
+
+#[test]
+fn a_host_that_retires_runs_its_queued_leaves_before_it_exits() {
+    run_in_parallel(&["command", "signal"], |&cause| {
+        let config = if cause == "signal" {
+            r#"{"rejoin_after_leave": false}"#
+        } else {
+            "{}"
+        };
+        let builder = watcher().with_file("c.json", config);
+        let mut a = builder.arg("-config-file=c.json").start();
+        let b = start_backend(&a);
+        block_queue(&a);
+        queue_leave(&a, b);
+
+        match cause {
+            "signal" => a.signal("INT"),
+            _ => drop(a.cli(&["leave"]).success()),
+        }
+        a.wait_for_log("requesting serf shutdown");
+        release_queue(&a);
+        a.wait_for_exit();
+        let leave_of_b = format!("member-leave {INPUT_FOR_B}\n");
+        assert_eq!(a.read("runs"), leave_of_b + "member-leave a\t127.0.0.1\t\t\n");
+
+        a.write("runs", "");
+        a.restart();
+        assert_eq!(take_runs(&a), [""; 0], "nothing is repeated");
+    });
 }
 
 #[test]

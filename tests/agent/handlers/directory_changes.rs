@@ -95,6 +95,40 @@ fn a_file_that_returns_without_its_header_does_not_get_the_waiting_runs() {
 }
 
 #[test]
+fn a_file_that_returns_with_another_header_gets_only_the_waiting_runs_that_match_it() {
+    let agent = start();
+    fs::remove_file(agent.file(HANDLER)).expect("an own file");
+    for event in ["first", "second", "kept", "third"] {
+        send(&agent, event);
+    }
+    agent.wait_for_log("Received event: user-event: third");
+    agent.wait_for_log("is missing or not executable; waiting up to 10s");
+
+    agent.write(HANDLER, &SCRIPT.replace("user,query", "user:kept,user:last"));
+    assert_eq!(runs_until_last(&agent), ["kept", "last"]);
+}
+
+#[test]
+fn a_run_that_waits_for_its_file_does_not_block_the_own_leave_and_stays_stored() {
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .args(["-profile=local", "-handler-dir=handlers", "-snapshot=state"])
+        .arg("-event-handler=member-leave=touch left")
+        .with_file(HANDLER, SCRIPT)
+        .start();
+    set_mode(&agent, 0o644);
+    send(&agent, "first");
+    send(&agent, "second");
+    agent.wait_for_log("Received event: user-event: second");
+    agent.signal("INT");
+    agent.wait_for_exit();
+    assert!(agent.file("left").exists(), "{}", agent.log());
+
+    set_mode(&agent, 0o755);
+    agent.restart();
+    assert_eq!(runs_until_last(&agent), ["first", "second", "last"]);
+}
+
+#[test]
 fn a_handler_whose_header_is_removed_is_not_kept() {
     let agent = start();
     agent.write(HANDLER, "#!/bin/sh\n");

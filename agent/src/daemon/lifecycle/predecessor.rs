@@ -7,48 +7,22 @@ use std::time::{Duration, Instant};
 
 use crate::daemon::setup::Setup;
 use crate::listen;
-use crate::rpc::client::{Client, ClientError};
 use crate::rpc::dial::UNIX_PREFIX;
-use fyrd_core::serf::MemberStatus;
 use fyrd_runtime::{address, snapshot};
 
-/// Waits until a previous agent has released this agent's addresses and snapshot. Gives up after a timeout,
-/// which is short if that agent is not exiting. Startup then fails with its usual error.
+/// Waits until a previous agent has released this agent's addresses and snapshot. Gives up after a timeout.
+/// Startup then fails with its usual error.
 pub(super) async fn wait_for_exit(setup: &Setup) {
     let options = &setup.options;
     let started = Instant::now();
-    let mut timeout = RPC_CLOSE_TIMEOUT;
-    if is_in_use(&options.rpc_addr) {
-        let asked = tokio::time::timeout(timeout, may_have_left(&options.rpc_addr, &setup.node().name));
-        if asked.await == Ok(true) {
-            timeout = EXIT_TIMEOUT;
-        }
-    }
-    while started.elapsed() < timeout {
+    while started.elapsed() < EXIT_TIMEOUT {
         let serves_rpc = is_in_use(&options.rpc_addr);
         let has_node =
             listen::is_port_in_use(setup.bind) || setup.snapshot.as_deref().is_some_and(snapshot::is_locked);
         if !(serves_rpc || has_node || is_in_use(&options.http_addr) || is_in_use(&options.dns_addr)) {
             return;
         }
-        if has_node && !serves_rpc {
-            timeout = EXIT_TIMEOUT;
-        }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// True if the agent at this RPC address lists the node as left, or refuses to tell. It gets no token,
-/// because any program could be listening there.
-async fn may_have_left(rpc_addr: &str, node: &str) -> bool {
-    let Ok(mut client) = Client::connect(rpc_addr, None).await else {
-        return false;
-    };
-    match client.members().await {
-        Ok(members) => members
-            .iter()
-            .any(|member| member.name == node && member.status == MemberStatus::Left.as_str()),
-        Err(error) => matches!(error, ClientError::Refused(_)),
     }
 }
 
@@ -58,10 +32,6 @@ fn is_in_use(text: &str) -> bool {
         None => !text.is_empty() && address::parse(text, None).is_ok_and(listen::is_port_in_use),
     }
 }
-
-/// How long to wait for a previous agent to close its RPC address. If it still serves RPC then and has not
-/// left, it is not exiting.
-const RPC_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest time that an agent needs from a leave to its exit: up to 4 s for handlers, and the last write
 /// of the snapshot.

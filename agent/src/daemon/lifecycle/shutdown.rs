@@ -70,8 +70,19 @@ pub(super) enum ScriptShutdownPolicy {
     WaitForExit,
 }
 
+/// When an agent that has left stops serving RPC.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RpcShutdownPolicy {
+    /// As soon as no handler for a member event or a query needs it. `fyrd leave` returns before the exit, and
+    /// the commands that follow it may be meant for a new agent.
+    CloseEarly,
+    /// At the exit, so that handlers for user events can use it too.
+    KeepUntilExit,
+}
+
 /// Handles signals until the agent must stop, and then shuts it down. Returns the exit code.
 pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console) -> u8 {
+    let mut rpc_policy = RpcShutdownPolicy::KeepUntilExit;
     let (code, scripts) = loop {
         let cause = tokio::select! {
             signal = running.signals.next() => StopCause::Signal(signal),
@@ -86,7 +97,10 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
                 running.reloader.request();
             }
             StopCause::Signal(signal) => break handle_stop_signal(signal, &mut running, console).await,
-            StopCause::LeftByRpc => break (0, ScriptShutdownPolicy::Detach),
+            StopCause::LeftByRpc => {
+                rpc_policy = RpcShutdownPolicy::CloseEarly;
+                break (0, ScriptShutdownPolicy::Detach);
+            }
             // Exit with an error, so that the service manager restarts the agent.
             StopCause::Panic
             | StopCause::DriverEnded(
@@ -97,7 +111,7 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
         }
     };
 
-    shut_down(running, scripts).await;
+    shut_down(running, scripts, rpc_policy).await;
     code
 }
 
@@ -109,18 +123,25 @@ pub(super) async fn deadline_after_panic() -> Panicked {
 }
 
 /// Shuts the agent down: stops its tasks, runs handlers for the last events, and closes its sockets last.
-pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdownPolicy) {
+pub(super) async fn shut_down(
+    mut running: RunningAgent,
+    scripts: ScriptShutdownPolicy,
+    rpc_policy: RpcShutdownPolicy,
+) {
     service_manager::notify(Notification::Stopping);
     info!(target: "agent", "requesting serf shutdown");
 
     let node = running.agent.0.driver.clone();
     let rpc = running.rpc_task.abort_handle();
     let handlers = &running.agent.0.handlers;
-    // Stop RPC before the node. Without the node, the server would tell clients that the cluster has no
-    // members. After a leave, both stay until the end, for the handlers of that leave.
-    if !running.agent.has_left() {
+    let close_rpc = || {
         rpc.abort();
         handlers.mark_rpc_closed();
+    };
+    // Stop RPC before the node. Without the node, the server would tell clients that the cluster has no
+    // members. After a leave, both stay for the handlers of that leave.
+    if !running.agent.has_left() {
+        close_rpc();
     }
 
     let signals = &mut running.signals;
@@ -141,7 +162,14 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdown
     let handle_last_events = async {
         if running.agent.has_left() {
             deliver_last_events.await;
-            with_handler_timeout(handlers.wait_until_all_exited()).await;
+            with_handler_timeout(async {
+                if rpc_policy == RpcShutdownPolicy::CloseEarly {
+                    handlers.wait_until_rpc_is_unneeded().await;
+                    close_rpc();
+                }
+                handlers.wait_until_all_exited().await;
+            })
+            .await;
         } else {
             warn!(target: "serf", "Shutdown without a Leave");
             handlers.cache_member_view().await;
@@ -210,6 +238,15 @@ async fn handle_stop_signal(
     let seeds = seeds_hash(&running.reloader.current_options());
     running.agent.set_leave_cause(LeaveCause::Stop(seeds));
     let handlers = &running.agent.0.handlers;
+    // Such a host stays out of the cluster after any leave.
+    if running
+        .reloader
+        .current_options()
+        .turned_off
+        .contains("rejoin_after_leave")
+    {
+        handlers.retire();
+    }
     handlers.begin_leave();
     handlers.begin_shutdown();
     console.headline("Gracefully shutting down agent...");

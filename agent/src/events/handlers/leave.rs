@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::schedule::Schedule;
 use super::{Handlers, SHUTDOWN_POLL_INTERVAL};
 
 /// The longest time for which once jobs delay the leave. They can still start after it, but can no longer
@@ -86,6 +87,12 @@ impl Handlers {
         let lanes = jobs.map(|handler| handler.lane.clone()).collect();
         self.shared
             .update_schedule(|schedule| schedule.exempt_from_shutdown(lanes));
+    }
+
+    /// Records that no restart is expected after this leave, so that the runs for departures start before the
+    /// exit. Call this before [`Handlers::begin_shutdown`].
+    pub(crate) fn retire(&self) {
+        self.shared.update_schedule(Schedule::retire);
     }
 
     /// Waits until a leave begins. The event loop must then deliver the user events that it holds for

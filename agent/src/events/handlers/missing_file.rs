@@ -4,12 +4,14 @@
 //! The scan of the directory and all runs of a handler share one grace period, which begins when the first of
 //! them misses the file.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use tracing::info;
 
-use super::Handler;
+use super::skipped::SkipReason;
+use super::{Handler, Shared};
 use crate::events::directory;
 use fyrd_core::serf::Event;
 
@@ -18,6 +20,16 @@ const MISSING_FILE_GRACE: Duration = Duration::from_secs(10);
 
 const MISSING_FILE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The result of a run's wait for its handler's file.
+pub(super) enum FileWait {
+    /// The script may start for this event, which has only the members that the file's header selects.
+    Ready(Arc<Event>),
+    /// The run must be dropped.
+    Lost(SkipReason),
+    /// The shutdown has ended the wait.
+    Interrupted,
+}
+
 impl Handler {
     /// Records that the handler's file is missing or not executable. Returns true during the grace period.
     pub(super) fn record_missing_file(&self) -> bool {
@@ -25,6 +37,7 @@ impl Handler {
             return since.elapsed() < MISSING_FILE_GRACE;
         }
         self.file_missing_since.set(Some(Instant::now()));
+        self.has_missed_file.set(true);
         info!(
             target: "agent",
             "The file of handler '{}' is missing or not executable; waiting up to {MISSING_FILE_GRACE:?} for it",
@@ -33,24 +46,38 @@ impl Handler {
         true
     }
 
-    /// Waits until the handler's file, if it has one, can be executed. Returns false if the run must be dropped.
-    /// A query does not wait for a missing file, because its sender would time out.
-    pub(super) async fn wait_for_file(&self, event: &Event) -> bool {
+    /// Waits until the handler's file, if it has one, can be executed. A query does not wait for a missing file,
+    /// because its sender would time out. No run does during the shutdown, because it would hold up the handler
+    /// of the host's own leave.
+    pub(super) async fn wait_for_file(&self, shared: &Shared, event: &Arc<Event>) -> FileWait {
         let Some(file) = &self.spec.file else {
-            return true;
+            return FileWait::Ready(Arc::clone(event));
         };
         while !directory::wait_until_written(file).await {
-            if !self.record_missing_file() || matches!(event, Event::Query { .. }) {
-                return false;
+            if !self.record_missing_file() || matches!(**event, Event::Query { .. }) {
+                return FileWait::Lost(SkipReason::FileMissing);
+            }
+            if shared.schedule.borrow().is_shutting_down() {
+                return FileWait::Interrupted;
             }
             sleep(MISSING_FILE_POLL_INTERVAL).await;
         }
-
-        // No scan has accepted the file that has returned, which may have no header or unsafe permissions.
-        if self.file_missing_since.get().is_some() && !directory::is_handler(file).await {
-            return false;
+        if !self.has_missed_file.get() {
+            return FileWait::Ready(Arc::clone(event));
         }
+
+        // The file that has returned may have another header, none, or unsafe permissions.
+        let Some(spec) = directory::reread_handler(file, &self.spec).await else {
+            return FileWait::Lost(SkipReason::FileMissing);
+        };
         self.file_missing_since.set(None);
-        true
+        if spec == self.spec {
+            return FileWait::Ready(Arc::clone(event));
+        }
+        let is_selected = spec.filters.iter().any(|filter| filter.matches(event));
+        match spec.conditions.filter_event(event, &shared.tags.borrow()) {
+            Some(part) if is_selected => FileWait::Ready(part),
+            _ => FileWait::Lost(SkipReason::NoLongerMatches),
+        }
     }
 }

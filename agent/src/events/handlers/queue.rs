@@ -56,7 +56,11 @@ impl Job {
             shared.remove_stored_run(self.stored_id, Removal::QueueFull(&self.handler));
             return;
         }
-        let ticket = shared.schedule.borrow_mut().reserve(&self.handler.lane);
+        let lane = &self.handler.lane;
+        let ticket = match *self.event {
+            Event::Member { .. } => shared.schedule.borrow_mut().reserve_member_run(lane),
+            _ => shared.schedule.borrow_mut().reserve(lane),
+        };
         if self.handler.spec.conditions.once.is_none() || self.resumed_stage == Some(Stage::Waiting) {
             self.fill_reserved_slot(shared, ticket);
         } else {

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use tracing::{debug, error, info, warn};
 
+use super::missing_file::FileWait;
 use super::queue::Job;
 use super::removal::Removal;
-use super::skipped::SkipReason;
 use super::{Handler, LOGGED_OUTPUT_MAX_BYTES, Shared, increment};
 use crate::events::environment;
 use crate::events::filter::event_kind_name;
@@ -75,12 +75,16 @@ impl Handler {
     /// Runs the handler's script for a queued event, unless the run no longer applies, and updates the
     /// snapshot. Returns the reason to report if the event is a query that gets no response.
     pub(super) async fn run(&self, shared: &Shared, mut job: Job) -> NoAnswer {
-        let is_wanted = self.should_run(shared, &job.event).await;
-        let is_due = is_wanted
-            && tokio::select! {
-                is_usable = self.wait_for_file(&job.event) => is_usable,
-                () = shared.wait_until_stopped() => false,
-            };
+        // `None` if the run no longer applies to this host.
+        let file_wait = if self.should_run(shared, &job.event).await {
+            Some(tokio::select! {
+                result = self.wait_for_file(shared, &job.event) => result,
+                () = shared.wait_until_stopped() => FileWait::Interrupted,
+            })
+        } else {
+            None
+        };
+        let is_due = matches!(file_wait, Some(FileWait::Ready(_)));
         if is_due {
             tmpdir::prepare().await;
         }
@@ -96,14 +100,23 @@ impl Handler {
             job.record_skipped_at_shutdown(shared);
             return NoAnswer::Failed;
         }
-        if !is_due {
-            let reason = if is_wanted {
-                Removal::Lost(self, &job.event, SkipReason::FileMissing)
-            } else {
-                Removal::NotOwned
-            };
-            shared.remove_stored_run(job.stored_id, reason);
-            return NoAnswer::NoHandler;
+        match file_wait {
+            Some(FileWait::Ready(event)) => job.event = event,
+            Some(FileWait::Interrupted) => {
+                job.record_skipped_at_shutdown(shared);
+                if job.stored_id.is_some() && shared.is_snapshot_writable() {
+                    shared.schedule.borrow_mut().postpone_all(&self.lane);
+                }
+                return NoAnswer::Failed;
+            }
+            Some(FileWait::Lost(reason)) => {
+                shared.remove_stored_run(job.stored_id, Removal::Lost(self, &job.event, reason));
+                return NoAnswer::NoHandler;
+            }
+            None => {
+                shared.remove_stored_run(job.stored_id, Removal::NotOwned);
+                return NoAnswer::NoHandler;
+            }
         }
 
         if is_in_leave {

@@ -4,13 +4,16 @@
 //! * A handler runs one script at a time, in the order of the events. With [`Order::Sequential`], all
 //!   handlers together do. A script that has outlived the previous agent process counts as running.
 //! * A run that is resumed from the snapshot waits until this agent is ready, and newer runs wait behind it.
+//!   A departure does not wait for the node to reach another member.
+//! * After a restart with resumed departures, the runs for member events start one at a time and in order, until
+//!   none is left. This holds with [`Order::Independent`] too, so that no old leave undoes a newer join.
 //! * A run whose quorum is still being confirmed delays only its own handler.
 //! * During the shutdown, runs that are stored in the snapshot are *postponed* until the restart, if the
 //!   snapshot works. During a leave, the *once jobs* still start: the stored runs of handlers with `once`.
-//!   With [`Order::Sequential`], so do the runs ahead of them.
+//!   With [`Order::Sequential`], so do the runs ahead of them. A host that retires postpones no departure.
 //! * No stored run overtakes a postponed one.
 //!
-//! See [`crate::events`] for the terms *run* and *stored run*.
+//! See [`crate::events`] for the terms *run*, *stored run* and *departure*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -29,8 +32,18 @@ pub(super) struct Schedule<L, J> {
     queues: BTreeMap<L, VecDeque<QueueSlot<J>>>,
     running: Vec<L>,
     last_ticket: u64,
+    /// The runs for member events, from their reservation until their scripts exit. Those that are stored are
+    /// departures.
+    member_runs: BTreeSet<Ticket>,
+    running_member_runs: BTreeMap<L, Ticket>,
+    /// True from the first resumed departure until `member_runs` is empty.
+    orders_member_runs: bool,
+    /// True once the agent has started and its host has booted.
+    has_booted: bool,
     is_ready: bool,
-    has_resumed_runs: bool,
+    has_resumed_user_events: bool,
+    is_retiring: bool,
+    is_shutting_down: bool,
     postpones_stored_runs: bool,
     /// The `once` handlers during a leave. Their stored runs still start during the shutdown.
     exempt_lanes: BTreeSet<L>,
@@ -100,8 +113,14 @@ impl<L, J> Default for Schedule<L, J> {
             queues: BTreeMap::new(),
             running: Vec::new(),
             last_ticket: 0,
+            member_runs: BTreeSet::new(),
+            running_member_runs: BTreeMap::new(),
+            orders_member_runs: false,
+            has_booted: false,
             is_ready: false,
-            has_resumed_runs: false,
+            has_resumed_user_events: false,
+            is_retiring: false,
+            is_shutting_down: false,
             postpones_stored_runs: false,
             exempt_lanes: BTreeSet::new(),
             last_once_job: None,
@@ -125,13 +144,25 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         ticket
     }
 
+    /// Like [`Schedule::reserve`], for a run for a member event.
+    pub fn reserve_member_run(&mut self, lane: &L) -> Ticket {
+        let ticket = self.reserve(lane);
+        self.member_runs.insert(ticket);
+        ticket
+    }
+
     /// Puts a run into its reserved slot, or frees the slot if `run` is `None`.
     pub fn fill(&mut self, lane: &L, ticket: Ticket, run: Option<(J, Persistence)>) {
         self.remove_slot(lane, ticket);
         let Some((job, persistence)) = run else {
+            self.forget_member_run(ticket);
             return;
         };
-        self.has_resumed_runs |= persistence == Persistence::Resumed;
+        if persistence == Persistence::Resumed {
+            let is_departure = self.member_runs.contains(&ticket);
+            self.orders_member_runs |= is_departure;
+            self.has_resumed_user_events |= !is_departure;
+        }
         self.insert(lane.clone(), ticket, job, persistence);
         if persistence != Persistence::Unstored && self.exempt_lanes.contains(lane) {
             self.last_once_job = self.last_once_job.max(Some(ticket));
@@ -149,7 +180,10 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
                 }
             }
         }
-        let removed = slots.iter().map(|(lane, ticket)| self.remove_slot(lane, *ticket));
+        let removed = slots.iter().map(|(lane, ticket)| {
+            self.forget_member_run(*ticket);
+            self.remove_slot(lane, *ticket)
+        });
         removed.flatten().collect()
     }
 
@@ -163,11 +197,15 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         if let Some(index) = self.running.iter().position(|running| running == lane) {
             self.running.swap_remove(index);
         }
+        if let Some(ticket) = self.running_member_runs.remove(lane) {
+            self.forget_member_run(ticket);
+        }
     }
 
-    /// Updates the agent's readiness. Returns true once runs resumed from the snapshot may start; it then
+    /// Updates the agent's readiness. Returns true once all runs resumed from the snapshot may start; it then
     /// stays true.
     pub fn update_readiness(&mut self, agent: Readiness) -> bool {
+        self.has_booted |= !agent.is_booting;
         self.is_ready |= !agent.is_booting && (!agent.is_alone || agent.uptime >= REJOIN_TIMEOUT);
         self.is_ready
     }
@@ -181,7 +219,20 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
     /// interrupted with its host, and would not be repeated. If the snapshot does not work, they still start,
     /// unless they would overtake resumed runs that are waiting for the agent to be ready.
     pub fn begin_shutdown(&mut self, snapshot_works: bool) {
-        self.postpones_stored_runs |= snapshot_works || (self.has_resumed_runs && !self.is_ready);
+        let holds_resumed_runs =
+            (self.has_resumed_user_events && !self.is_ready) || (self.orders_member_runs && !self.has_booted);
+        self.is_shutting_down = true;
+        self.postpones_stored_runs |= snapshot_works || holds_resumed_runs;
+    }
+
+    /// True after [`Schedule::begin_shutdown`].
+    pub fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down
+    }
+
+    /// Records that the host is not expected back. Its departures then start like runs that are not stored.
+    pub fn retire(&mut self) {
+        self.is_retiring = true;
     }
 
     /// True if the shutdown has begun, and postpones stored runs until the restart.
@@ -227,6 +278,11 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         !self.running.is_empty()
     }
 
+    /// True if a run for a member event is queued or running.
+    pub fn has_member_runs(&self) -> bool {
+        !self.member_runs.is_empty()
+    }
+
     /// Ends the shutdown. No further script starts, and [`Schedule::poll`] skips all remaining runs.
     pub fn close(&mut self) {
         self.is_closed = true;
@@ -239,24 +295,30 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
             let job = self.remove_slot(&lane, ticket)?;
             if disposition == Disposition::Skip {
                 self.postpone_after(&lane, ticket);
+                self.forget_member_run(ticket);
                 return Some(Step::Skip(job));
             }
             self.parked.insert(ticket, (lane, job, persistence));
         }
 
         let first_of_each = self.queue_heads();
-        let is_due = |(.., persistence): &(Ticket, &L, Persistence)| self.is_ready_for(*persistence);
+        let is_due =
+            |(ticket, _, persistence): &(Ticket, &L, Persistence)| self.is_ready_for(*ticket, *persistence);
         let (ticket, lane, _) = match self.order {
             Order::Sequential => first_of_each
                 .min_by_key(|(ticket, ..)| *ticket)
                 .filter(|first| self.running.is_empty() && is_due(first)),
             Order::Independent => first_of_each
                 .filter(|first @ (_, lane, _)| !self.running.contains(*lane) && is_due(first))
+                .filter(|(ticket, ..)| !self.waits_for_member_run(*ticket))
                 .min_by_key(|(ticket, ..)| *ticket),
         }?;
 
         let lane = lane.clone();
         self.mark_running(lane.clone());
+        if self.member_runs.contains(&ticket) {
+            self.running_member_runs.insert(lane.clone(), ticket);
+        }
         self.remove_slot(&lane, ticket).map(Step::Start)
     }
 
@@ -277,12 +339,12 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
     fn disposition(&self, ticket: Ticket, lane: &L, persistence: Persistence) -> Disposition {
         let is_sequential = self.order == Order::Sequential;
         let is_ahead = |(other, first): (&L, &Ticket)| *first < ticket && (is_sequential || other == lane);
-        let is_stored = persistence != Persistence::Unstored;
+        let is_stored = persistence != Persistence::Unstored && !self.is_due_before_retirement(ticket);
         if self.is_closed || (is_stored && self.first_postponed.iter().any(is_ahead)) {
             Disposition::Skip
         } else if !is_stored || !self.postpones_stored_runs {
             Disposition::Start
-        } else if !self.is_ready_for(persistence) {
+        } else if !self.is_ready_for(ticket, persistence) {
             Disposition::Skip
         } else if self.exempt_lanes.contains(lane) || (is_sequential && Some(ticket) < self.last_once_job) {
             Disposition::Start
@@ -293,8 +355,27 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         }
     }
 
-    fn is_ready_for(&self, persistence: Persistence) -> bool {
-        self.is_ready || persistence != Persistence::Resumed
+    fn is_ready_for(&self, ticket: Ticket, persistence: Persistence) -> bool {
+        match persistence {
+            Persistence::Resumed if self.member_runs.contains(&ticket) => self.has_booted || self.is_retiring,
+            Persistence::Resumed => self.is_ready,
+            Persistence::Stored | Persistence::Unstored => true,
+        }
+    }
+
+    fn is_due_before_retirement(&self, ticket: Ticket) -> bool {
+        self.is_retiring && self.member_runs.contains(&ticket)
+    }
+
+    fn waits_for_member_run(&self, ticket: Ticket) -> bool {
+        self.orders_member_runs
+            && self.member_runs.contains(&ticket)
+            && self.member_runs.first() != Some(&ticket)
+    }
+
+    fn forget_member_run(&mut self, ticket: Ticket) {
+        self.member_runs.remove(&ticket);
+        self.orders_member_runs &= self.has_member_runs();
     }
 
     fn unpark(&mut self) {
@@ -574,6 +655,36 @@ mod tests {
             schedule.begin_shutdown(false);
             assert_eq!(steps(&mut schedule), [expected], "{persistence:?}, {is_ready}");
         }
+    }
+
+    #[test]
+    fn member_runs_keep_their_order_behind_a_resumed_departure_until_none_is_left() {
+        let mut schedule = Schedule {
+            order: Order::Independent,
+            ..Schedule::default()
+        };
+        let queue_member_run = |schedule: &mut Schedule<u8, _>, lane, run, persistence| {
+            let ticket = schedule.reserve_member_run(&lane);
+            schedule.fill(&lane, ticket, Some((run, persistence)));
+        };
+        queue_member_run(&mut schedule, 0, "old leave", Persistence::Resumed);
+        queue_member_run(&mut schedule, 1, "join", Persistence::Unstored);
+        queue_member_run(&mut schedule, 0, "new leave", Persistence::Stored);
+        queue(&mut schedule, 2, "user event", Persistence::Stored);
+        assert_eq!(steps(&mut schedule), [Step::Start("user event")]);
+
+        schedule.update_readiness(Readiness {
+            is_alone: true,
+            ..READY
+        });
+        for (lane, run) in [(0, "old leave"), (1, "join"), (0, "new leave")] {
+            assert_eq!(steps(&mut schedule), [Step::Start(run)]);
+            schedule.mark_exited(&lane);
+        }
+
+        queue_member_run(&mut schedule, 0, "leave", Persistence::Stored);
+        queue_member_run(&mut schedule, 1, "join", Persistence::Unstored);
+        assert_eq!(steps(&mut schedule), [Step::Start("leave"), Step::Start("join")]);
     }
 
     #[test]

@@ -40,7 +40,8 @@ pub(super) enum SkipReason {
     Shutdown,
     /// The handler's file was missing or could not run when the run was due.
     FileMissing,
-    /// The handler was removed, or stopped matching the event, while that was held for coalescing.
+    /// The handler was removed, or stopped matching the event, while that was held for coalescing or waited for
+    /// the handler's file.
     NoLongerMatches,
 }
 

@@ -53,6 +53,10 @@ impl QueueUsage {
         self.user_bytes.get() > 0
     }
 
+    pub fn has_other_than_user_events(&self) -> bool {
+        self.queries.get() > 0 || self.member_and_isolation_events.get() > 0
+    }
+
     /// The counter for this kind of event, what the event adds to it, and its limit.
     fn budget(&self, event: &Event) -> (&Cell<usize>, usize, usize) {
         match event {

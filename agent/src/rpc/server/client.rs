@@ -15,7 +15,7 @@ use super::auth_throttle::AuthThrottle;
 use super::filter_throttle::FilterThrottle;
 use super::members::MemberListCache;
 use super::outbox::{Outbox, Reply};
-use super::permissions::{Permissions, denial, is_read_only};
+use super::permissions::{LEFT_ERROR, Permissions, denial, is_allowed_after_leave, is_read_only};
 use super::session::{Next, Session, deny};
 use super::subscriptions::Subscriptions;
 use crate::listen::{Connection, Reader, Slot};
@@ -279,6 +279,11 @@ impl<B: Backend> Client<B> {
             let Session { origin, user, .. } = &self.session;
             warn!(target: "agent.ipc", "Refused '{command}' from read-only client {} ({user})", self.peer);
             deny(&reply, &request, denial(origin)).await?;
+            return Ok(Next::Continue);
+        }
+
+        if self.session.backend.has_left() && !is_allowed_after_leave(&request) {
+            deny(&reply, &request, LEFT_ERROR.to_owned()).await?;
             return Ok(Next::Continue);
         }
 

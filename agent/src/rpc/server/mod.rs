@@ -99,6 +99,8 @@ pub trait Backend: Clone + 'static {
     /// Leaves the cluster, and returns when the node has left. The agent must not exit before [`serve`] reports the
     /// leave, or the client gets no answer.
     async fn leave(&self) -> Result<(), Problem>;
+    /// True once the node has left the cluster.
+    fn has_left(&self) -> bool;
     /// Marks a failed member as left, or removes it.
     async fn force_leave(&self, name: String, prune: bool) -> Result<(), Problem>;
     /// Marks all members as left that have been failed for at least `age`. Returns their names.

@@ -1,9 +1,13 @@
 //! The permissions of an RPC client. They depend on the socket that the client connected to, on its user, and on its
-//! token.
+//! token. An agent that has left the cluster accepts fewer requests.
 
 use crate::events::filter::EventFilter;
 use crate::listen::{Origin, User};
-use crate::rpc::types::Request;
+use crate::rpc::types::{HostsRequest, Request};
+
+/// The error for a request that [`is_allowed_after_leave`] refuses.
+pub(super) const LEFT_ERROR: &str =
+    "The agent has left the cluster and is about to exit. Run the command again when a new agent has started";
 
 /// The requests that a client may make. Each level includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,6 +98,21 @@ pub(super) fn is_read_only(request: &Request) -> bool {
         | Request::Leave
         | Request::ListKeys
         | Request::Handlers => false,
+    }
+}
+
+/// True if an agent that has left still performs the request. It changes nothing then, and sends no query.
+pub(super) fn is_allowed_after_leave(request: &Request) -> bool {
+    match request {
+        Request::Stream(_)
+        | Request::Monitor(_)
+        | Request::Respond(_)
+        | Request::Ping(_)
+        | Request::Handlers
+        | Request::Leave => true,
+        Request::OwnKeys(body) => body.change == "list",
+        Request::Hosts(body) => *body == HostsRequest::default(),
+        _ => is_read_only(request),
     }
 }
 

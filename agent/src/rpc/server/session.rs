@@ -54,7 +54,7 @@ pub(super) struct Session<B> {
     member_cache: Rc<MemberListCache>,
 }
 
-/// Refuses a request of a read-only client. For some commands, clients wait for a body even with an error.
+/// Refuses a request without performing it. For some commands, clients wait for a body even with an error.
 pub(super) async fn deny(reply: &Reply, request: &Request, reason: String) -> Result<(), Problem> {
     match request {
         Request::Join(_)

@@ -78,6 +78,10 @@ fn member(name: &str, addr: RawAddr, status: MemberStatus, tags: &[(&str, &str)]
 const CLIENTS_MAX: usize = 8;
 
 impl Backend for FakeAgent {
+    fn has_left(&self) -> bool {
+        false
+    }
+
     fn limits(&self) -> Limits {
         Limits {
             clients: CLIENTS_MAX,

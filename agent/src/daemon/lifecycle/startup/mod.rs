@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::reload::Reloader;
 use super::service_manager::{self, Notification, STATUS_SERVING};
-use super::shutdown::{self, EXIT_FAILURE, RunningAgent, ScriptShutdownPolicy};
+use super::shutdown::{self, EXIT_FAILURE, RpcShutdownPolicy, RunningAgent, ScriptShutdownPolicy};
 use super::signals::{SignalSource, Signals};
 use super::{first_checks, predecessor};
 use crate::daemon::discovery::mdns::Discovery;
@@ -254,7 +254,12 @@ async fn finish_start(
     console: &Console,
 ) -> Result<StartOutcome, Problem> {
     if let Some(outcome) = first_join(setup, &mut running, has_members_to_rejoin, console).await {
-        shutdown::shut_down(running, ScriptShutdownPolicy::Detach).await;
+        shutdown::shut_down(
+            running,
+            ScriptShutdownPolicy::Detach,
+            RpcShutdownPolicy::CloseEarly,
+        )
+        .await;
         return outcome.map(StartOutcome::Exited);
     }
 

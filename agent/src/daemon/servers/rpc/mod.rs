@@ -132,6 +132,10 @@ impl Backend for Agent {
         self.leave_cluster().await
     }
 
+    fn has_left(&self) -> bool {
+        self.0.has_left.get()
+    }
+
     async fn force_leave(&self, name: String, prune: bool) -> Result<(), Problem> {
         let kind = if prune { "node (prune)" } else { "node" };
         info!(target: "agent", "Force leaving {kind}: {name}");
