@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::stored::NO_LTIME;
 use fyrd_core::serf::MemberEventKind::{self, Failed, Leave, Reap};
 use fyrd_core::serf::{Event, Member, MemberStatus, RawAddr, Tags};
 use fyrd_runtime::snapshot::{HandlerId, HandlerIdentity, Payload, Run, Stage};
@@ -16,6 +15,9 @@ use fyrd_runtime::snapshot::{HandlerId, HandlerIdentity, Payload, Run, Stage};
 const KINDS: [MemberEventKind; 3] = [Leave, Failed, Reap];
 
 const DIGEST_SUFFIX: &[u8] = b"departure";
+
+/// The placeholder for the Lamport time in a stored run whose event is not a user event.
+pub(super) const NO_LTIME: u64 = 0;
 
 /// The fields of a member that a script gets as its input.
 #[derive(Serialize, Deserialize)]
