@@ -8,6 +8,8 @@ use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Instant;
 
+use regex::Regex;
+
 use super::{UMASK, matches_documented, read};
 use crate::support::hosts::Hosts;
 use crate::support::process::KillOnDrop;
