@@ -321,7 +321,7 @@ async fn serfs_cli_works_against_this_server() {
             run(&["members", "-name=("]).await,
             failed(
                 "Error retrieving members: Failed to compile regex: error parsing regexp: unclosed group: \
-                 `^($`\n"
+                 `^(?:()$`\n"
             )
         );
         assert_eq!(run(&["info"]).await, ok("agent:\n\tname = n1\ntags:\n"));
