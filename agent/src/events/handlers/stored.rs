@@ -18,6 +18,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::departures::NO_LTIME;
 use super::queue::Job;
 use super::removal::Removal;
 use super::skipped::SkipReason;
@@ -36,9 +37,6 @@ use fyrd_runtime::snapshot::{
 
 /// The longest time that the start of a script waits for its snapshot entry to be flushed to disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The placeholder for the Lamport time in a stored run whose event is not a user event.
-pub(super) const NO_LTIME: u64 = 0;
 
 /// How often a resumed run that needs a quorum checks whether the node has rejoined its cluster.
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
