@@ -540,7 +540,7 @@ fn leave_and_force_leave_match_serf() {
         poll("the member is gone", || {
             !n3.run(Kind::Serf.program(), &["members"]).stdout.contains("n2")
         });
-        outcomes.push((n3.run(program, &["leave", "n3"]), n3.wait()));
+        outcomes.push((n3.run(program, &["leave", "n1"]), n3.wait()));
         drop(n1);
     }
 

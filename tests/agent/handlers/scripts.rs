@@ -63,7 +63,8 @@ impl Records {
             let (variables, input) = record.split_once("--\n").unwrap();
             let variables: String = variables
                 .lines()
-                .filter(|line| !line.starts_with("SERF_SELF_NAME="))
+                // Serf does not give scripts its address.
+                .filter(|line| !line.starts_with("SERF_SELF_NAME=") && !line.starts_with("SERF_RPC_ADDR="))
                 .map(|line| line.to_string() + "\n")
                 .collect();
             let event = variables.lines().next().unwrap();

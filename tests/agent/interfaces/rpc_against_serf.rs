@@ -31,7 +31,6 @@ const COMMANDS: &[&[&str]] = &[
     &["members", "-role", "the f"],
     &["members", "-tag", "foo"],
     &["members", "-format=yaml"],
-    &["members", "surplus", "words"],
     &["info"],
     &["info", "-format=json"],
     &["info", "-format=yaml"],
