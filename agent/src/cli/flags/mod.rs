@@ -129,6 +129,8 @@ pub enum FlagError {
     Help,
     /// The command does not have the flag with this name.
     Unknown(String),
+    /// A flag lacks its value, and would take the next flag. The line quotes no value.
+    FlagAsValue(String),
     /// Another error, with the line that Go prints for it.
     Bad(String),
 }
@@ -139,7 +141,7 @@ impl FlagError {
         match self {
             FlagError::Help => None,
             FlagError::Unknown(name) => Some(format!("flag provided but not defined: -{name}")),
-            FlagError::Bad(line) => Some(line.clone()),
+            FlagError::FlagAsValue(line) | FlagError::Bad(line) => Some(line.clone()),
         }
     }
 

@@ -68,7 +68,7 @@ pub(super) fn refuse_flag_as_value(command: &Command, name: &str, value: &OsStr)
     if may_provide_key(taken) {
         message += &format!(". {PLAINTEXT_ADVICE}");
     }
-    Err(FlagError::Bad(message))
+    Err(FlagError::FlagAsValue(message))
 }
 
 /// The flag that this argument is meant to be, whatever kind of dash it begins with.

@@ -105,6 +105,7 @@ impl CommandLine {
         let words = unit.agent_arguments()?;
         let flags = flags::parse_leading(agent::define(), &words).map_err(|error| match error {
             FlagError::Unknown(name) => format!("{about}: unknown flag -{name}"),
+            FlagError::FlagAsValue(line) => format!("{about}: {line}"),
             // The parser quotes the argument, which may be a key.
             _ => format!("{about}: one is invalid; 'fyrd validate' with the same flags names it"),
         })?;

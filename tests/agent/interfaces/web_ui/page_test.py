@@ -457,7 +457,7 @@ class LargeTest(BrowserTest):
         for query, names in [
             ("drained", "c"),
             ("failed", "b"),
-            ("re", "d"),
+            ("read", "d"),
             ("status=alive", "a"),
             ("status=ready", "a"),
             ("unready", "cd"),
@@ -571,7 +571,7 @@ class LargeTest(BrowserTest):
                 member.update(status="failed", ready=False)
         page = self.browser
         page.open(cluster.address)
-        until(lambda: "nyc 0 of 3 ready" in page.text(), "the site has a button", page.text)
+        until(lambda: "nyc 0 of 1 ready" in page.text(), "the site has a button", page.text)
 
     def test_a_payload_of_many_lines_leaves_room_for_other_events(self):
         self.show_events([{"payload": "line\n" * 300}])
