@@ -362,6 +362,11 @@ impl Agent {
         });
     }
 
+    /// The arguments that [`Agent::set_args`] replaces.
+    pub fn args(&self) -> &[String] {
+        &self.builder.args
+    }
+
     /// Replaces the extra flags for the next start.
     pub fn set_args(&mut self, args: Vec<String>) {
         self.builder.args = args;

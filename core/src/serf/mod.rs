@@ -214,6 +214,7 @@ impl Serf {
     /// [`Endpoint::queue_events_until_joined`](crate::endpoint::Endpoint::queue_events_until_joined).
     pub(crate) fn queue_events_until_joined(&mut self, has_seeds: bool) {
         let expects_join = (has_seeds || self.dialer.is_rejoining) && self.cx.is_repair_enabled();
+        self.dialer.has_started_with_seeds = has_seeds;
         self.events.start_queueing(expects_join);
     }
 
@@ -228,7 +229,9 @@ impl Serf {
             // A node that has completed a push/pull and is still alone has joined its own address.
             is_first_node_of_cluster: !self.dialer.is_rejoining
                 && (self.is_seed() || self.members.has_completed_push_pull()),
-            has_finished_joining: self.members.has_completed_push_pull() && !has_hosts_to_join,
+            has_finished_joining: self.members.has_completed_push_pull()
+                && !has_hosts_to_join
+                && !self.dialer.has_started_with_seeds,
             expects_peer: has_hosts_to_join || self.dialer.is_rejoining,
             has_attempt_ended: self.dialer.has_join_attempt_ended(),
         };

@@ -262,15 +262,15 @@ fn an_error_is_one_line() {
         let lines: Vec<&str> = finished
             .stdout
             .lines()
-            .filter(|line| !line.starts_with("==> Starting "))
+            // A file with several errors gets a list.
+            .filter(|line| !line.starts_with("==> Starting ") && !line.starts_with("* line "))
             .collect();
         assert_eq!(lines.len(), 1, "{:?}: {finished:?}", bad.args);
-        // For an error in a file, Fyrd also prints the line number.
-        let output = finished
-            .stderr
-            .lines()
-            .filter(|line| !line.contains(".json', line "));
-        assert!(output.count() <= 1, "{:?}: {finished:?}", bad.args);
+        assert!(
+            finished.stderr.lines().count() <= 1,
+            "{:?}: {finished:?}",
+            bad.args
+        );
     }
 }
 

@@ -109,7 +109,7 @@ fn commands_refuse_what_they_would_ignore_and_do_nothing() {
         (&["info", "json"], "'json' is not a flag"),
         (&["info", "-rpc-auth=", "token"], "argument 3 is not a flag"),
         (&["leave", "nosuchhost"], "would stop the local agent"),
-        (&["keys", &install, "now"], "'now' is not a flag"),
+        (&["keys", &install, "now"], "argument 3 is not a flag"),
         (&["query", "restart", "-node=web1"], "-node follows an argument"),
         (
             &["event", "reboot", "-rpc-addr=127.0.0.1:1"],

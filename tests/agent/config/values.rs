@@ -127,7 +127,7 @@ fn handlers_get_the_address_of_their_own_agent_unless_the_operator_sets_one() {
 #[test]
 fn the_command_of_a_template_gets_the_address_of_its_agent() {
     let agent = AgentBuilder::new(Kind::Fyrd, "a")
-        .with_file("names.j2", "names")
+        .with_file("names.j2", "{% for m in alive %}{{ m.name }}{% endfor %}")
         .arg("-template=names.j2:names:echo \"$SERF_RPC_ADDR\" >address")
         .start();
     until("the command has run", || !agent.lines("address").is_empty());

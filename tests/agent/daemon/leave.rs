@@ -124,7 +124,7 @@ fn leave_with_another_members_name_is_refused() {
     );
     wait_all_alive(&[&a, &b]);
 
-    for (agent, word) in [(&mut b, "web-3"), (&mut a, "now")] {
+    for (agent, word) in [(&mut b, "web-3"), (&mut a, "")] {
         agent.cli(&["leave", word]).success();
         assert_eq!(agent.wait_for_exit(), Some(0));
     }

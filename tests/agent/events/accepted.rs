@@ -176,6 +176,22 @@ fn event_time(agent: &Agent) -> u64 {
 }
 
 #[test]
+fn a_host_whose_start_joins_only_itself_keeps_waiting_for_its_members() {
+    let [mut a, mut b] = cluster_with_waiting_event();
+    stop(&mut b, "TERM");
+    let mut args = b.args().to_vec();
+    args.retain(|arg| !arg.contains("join"));
+    args.extend([&a, &b].map(|host| format!("-join={}", host.address())));
+    b.set_args(args);
+    b.restart();
+    b.wait_for_log("Join completed");
+    assert!(deploy(&b, "v3").contains(DEFERRED_WARNING));
+
+    a.restart();
+    wait_for_deploys(&[&a, &b], &["v1", "v2", "v3"]);
+}
+
+#[test]
 fn a_survivor_that_joins_its_own_address_stops_waiting_and_reuses_no_lamport_time() {
     let [_a, mut b] = cluster_with_waiting_event();
     let first_time = event_time(&b);

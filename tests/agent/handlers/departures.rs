@@ -182,6 +182,26 @@ fn with_independent_order_a_stored_leave_runs_before_the_members_new_join() {
 }
 
 #[test]
+fn with_independent_order_a_slow_stored_leave_does_not_block_the_own_leave() {
+    let config = r#"{"handler_order": "independent", "event_handlers": [
+        "member-leave,user:slow=[ $SERF_EVENT != user ] || touch hold; while [ -e hold ]; do sleep 0.05; done",
+        "member-leave=cut -f1 >>runs"
+    ]}"#;
+    let builder = plain("a").with_file("c.json", config);
+    let mut a = builder.args(["-profile=local", "-config-file=c.json"]).start();
+    let b = start_backend(&a);
+    block_queue(&a);
+    queue_leave(&a, b);
+    stop(&mut a, "KILL");
+
+    a.restart();
+    a.cli(&["leave"]).success();
+    a.wait_for_exit();
+    release_queue(&a);
+    assert!(a.lines("runs").contains(&"a".to_owned()), "{}", a.log());
+}
+
+#[test]
 fn a_host_that_retires_runs_its_queued_leaves_before_it_exits() {
     run_in_parallel(&["command", "signal"], |&cause| {
         let config = if cause == "signal" {

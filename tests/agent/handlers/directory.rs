@@ -353,13 +353,13 @@ fn a_broken_handler_is_diagnosed_when_loaded_and_when_run() {
     );
     install(
         &agent.file("handlers/user-z"),
-        "#!/bin/sh\nset -eu\n# fyrd-once: yes\n",
+        "#!/bin/sh\nset -eu\n# fyrd-timeout: 1m\n",
     );
     let reasons = [
         "user-x.sh: it has Windows line endings (CRLF); save it with Unix line endings (LF)",
         "missing.py: its interpreter /opt/venv/bin/python does not exist",
         "user-y: at is '\"role=web\"', and the quotes would be matched literally; write role=web",
-        "user-z: line 3 has fyrd-once; it must be a comment before the first line of code",
+        "user-z: line 3 has fyrd-timeout; it must be a comment before the first line of code",
     ];
 
     agent.wait_for_log("/handlers: 3");
@@ -421,8 +421,8 @@ fn header_lines_that_cannot_work_as_meant_are_logged_with_the_right_form() {
             "the comment would be matched literally; write user:deploy",
         ),
         (
-            "fyrd\u{2013}at: role=web",
-            "line 2 has fyrd-at; its dash is not an ASCII hyphen",
+            "fyrd\u{2013}timeout: 1m",
+            "line 2 has fyrd-timeout; it must have the form '# fyrd-KEY: VALUE', with an ASCII hyphen",
         ),
     ];
     let mut builder = builder("a");

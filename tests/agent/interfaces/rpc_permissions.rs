@@ -68,7 +68,7 @@ fn clients_without_the_socket_or_a_token_may_only_read() {
     let seen = agent.read("seen");
     let token = seen.lines().find_map(|line| line.strip_prefix("SERF_RPC_AUTH="));
     let token = format!("-rpc-auth={}", token.expect("a token"));
-    assert!(!seen.contains("SERF_RPC_ADDR"), "{seen}");
+    assert!(seen.contains("SERF_RPC_ADDR=127.0.0.1:"), "{seen}");
     assert!(
         agent
             .cli(&["event", "-rpc-auth=wrong", "x"])

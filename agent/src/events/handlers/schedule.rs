@@ -367,8 +367,10 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         self.is_retiring && self.member_runs.contains(&ticket)
     }
 
+    /// The order ends with the shutdown, or a slow departure would use up the time for the host's own leave.
     fn waits_for_member_run(&self, ticket: Ticket) -> bool {
         self.orders_member_runs
+            && !self.is_shutting_down
             && self.member_runs.contains(&ticket)
             && self.member_runs.first() != Some(&ticket)
     }

@@ -26,7 +26,7 @@ pub(in crate::serf) struct JoinProgress {
     pub has_peer: bool,
     /// True if the node need not expect a peer, because it is the first of its cluster.
     pub is_first_node_of_cluster: bool,
-    /// True if the node has completed a push/pull, possibly with itself, and has no seeds or join in progress.
+    /// True if the node has completed a push/pull, possibly with itself, and has had no seeds and has no join in progress.
     pub has_finished_joining: bool,
     /// True if the node has seeds, or members of its last run, to wait for.
     pub expects_peer: bool,

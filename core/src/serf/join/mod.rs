@@ -94,6 +94,8 @@ pub(super) struct Dialer {
     has_skipped_alias: bool,
     /// True if this node has started with members of its last run to rejoin.
     pub is_rejoining: bool,
+    /// True if this node was started with seeds or discovery. A join to its own address may then be its start's.
+    pub has_started_with_seeds: bool,
     /// True once a user's join has failed at some address in a way that a wrong key can cause.
     pub key_may_explain_failed_join: bool,
     /// Until this time, peers are dialled in quick succession, because the delivery of user events waits for
@@ -120,6 +122,7 @@ impl Dialer {
             is_seed: false,
             has_skipped_alias: false,
             is_rejoining: false,
+            has_started_with_seeds: false,
             key_may_explain_failed_join: false,
             fast_dial_until: None,
         }

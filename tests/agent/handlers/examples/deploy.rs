@@ -297,6 +297,21 @@ fn a_new_submodule_is_deployed_and_does_not_prevent_a_rollback() {
 
 #[test]
 #[ignore = "tools"]
+fn a_failed_deploy_keeps_a_submodule_and_its_ignored_files() {
+    let site = with_new_submodule();
+    site.assert_deploys("v2", "v2");
+    site.run("cd site/library && echo upload >>\"$(git rev-parse --git-path info/exclude)\" && touch upload")
+        .success();
+    site.assert_fails("v1", "submodule library cannot be removed");
+
+    site.run("rm site/library/upload && echo edited >site/page")
+        .success();
+    site.assert_fails("v1", "not fully deployed");
+    site.run("test -e site/library/page").success();
+}
+
+#[test]
+#[ignore = "tools"]
 fn a_submodule_that_the_version_lacks_is_removed_unless_it_has_edits() {
     let site = with_new_submodule();
     site.assert_deploys("v2", "v2");
