@@ -171,6 +171,7 @@ fn flag_parse_errors_go_to_stderr() {
 
 /// Runs Fyrd and Serf on each input, and prints all differences before failing.
 fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Expected)>) {
+    let prefix = regex::Regex::new("(?s)^.*?(Error decoding '.*?'|decode tags file): ").unwrap();
     let mut differences = 0;
     for (flags, expected) in cases {
         let directory = tempfile::tempdir().unwrap();
@@ -199,8 +200,7 @@ fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Expected)>) {
                     &with_free_ports(&flags),
                     directory.path(),
                 ));
-                let start = regex::Regex::new("(?s)^.*?(Error decoding '.*?'|decode tags file): ").unwrap();
-                let start = start.find(&theirs.0);
+                let start = prefix.find(&theirs.0);
                 start.is_some_and(|start| ours.0.starts_with(start.as_str())) && ours.1 == theirs.1
             }
             SamePrefix => {

@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn maximum_size_input_with_a_recovery_token_is_passed_on_unchanged() {
         let mut mail = "Hello,\n> BEGIN FYRD KEY\n> abc\n> END FYRD KEY\n".to_owned();
-        mail.push_str(&" ".repeat(MAX_INPUT_BYTES as usize - mail.len()));
+        mail.push_str(&" ".repeat(MAX_INPUT_BYTES - mail.len()));
         let request = build_request(&["install".into()], || {
             read_key(mail.as_bytes(), EMPTY_INPUT_ADVICE)
         })
