@@ -352,6 +352,10 @@ impl EarlyEvents {
         }
     }
 
+    pub fn has_events_of_this_run(&self) -> bool {
+        self.queue.back().is_some_and(|newest| !newest.is_restored)
+    }
+
     pub fn len(&self) -> usize {
         self.queue.len()
     }

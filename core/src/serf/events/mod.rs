@@ -167,6 +167,8 @@ impl UserEvents {
         self.last_cluster.has_primary_key_changed()
             && !members.has_completed_push_pull()
             && self.cache.clock.time() == self.clock_at_start
+            // Under the old key, the next run would drop these.
+            && !self.early.has_events_of_this_run()
     }
 
     /// The floor for the next run. That run knows only the events in the snapshot, so it must ignore earlier

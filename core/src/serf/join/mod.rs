@@ -322,8 +322,10 @@ impl Dialer {
             .alive_in_last_run()
             .filter(|record| record.status == MemberStatus::Alive);
         let others = there.filter(|record| record.facts.socket() != me);
+        // Each host has its own exact times. Whole seconds give hosts that restart together a common order of dials.
+        let to_second = |time: Time| Time::ZERO + Duration::from_secs(time.since(Time::ZERO).as_secs());
         let peers: Vec<KnownNode> = others
-            .map(|record| KnownNode::new(&record.facts, record.since))
+            .map(|record| KnownNode::new(&record.facts, to_second(record.since)))
             .collect();
         if peers.is_empty() || (cx.config.left && !cx.config.rejoin_after_leave) {
             return;

@@ -220,9 +220,24 @@ fn a_lone_first_host_refuses_no_event_and_keeps_none_for_a_newcomer() {
     }
 }
 
+fn restart_without_seeds(world: &mut World, host: HostId) {
+    world.stop(host);
+    world.host_mut(host).has_seeds = false;
+    world.start(host);
+}
+
+#[test]
+fn a_host_with_seeds_that_reaches_only_itself_keeps_waiting() {
+    let (mut world, _, sender) = cluster_with_waiting_event();
+    world.join_without_replay(sender, sender);
+    world.run_for(secs(70));
+    assert_eq!(world.node(sender).events_awaiting_join_count(), 1);
+}
+
 #[test]
 fn the_last_host_of_a_cluster_stops_waiting_once_it_joins_its_own_address() {
     let (mut world, _, sender) = cluster_with_waiting_event();
+    restart_without_seeds(&mut world, sender);
     world.run_for(secs(70));
     world.join_without_replay(sender, sender);
     world.run_for(secs(5));
@@ -235,8 +250,7 @@ fn the_last_host_of_a_cluster_stops_waiting_once_it_joins_its_own_address() {
 fn a_restarted_survivor_that_joins_its_own_address_sends_its_events_at_once() {
     let (mut world, _, sender) = cluster_with_waiting_event();
     world.run_for(secs(70));
-    world.stop(sender);
-    world.start(sender);
+    restart_without_seeds(&mut world, sender);
     world.join_without_replay(sender, sender);
     world.run_for(secs(1));
     assert_eq!(world.node(sender).events_awaiting_join_count(), 0);

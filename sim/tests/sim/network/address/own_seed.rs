@@ -150,7 +150,7 @@ fn a_restarted_first_host_keeps_waiting_for_members_that_are_down() {
         start(&mut world, hosts[0], seeds);
         send_boot_event(&mut world, hosts[0]);
         world.run_for(secs(61));
-        assert_eq!(world.host(hosts[0]).user_events().len(), 1, "{seeds:?}");
+        assert_eq!(world.host(hosts[0]).unstamped_deliveries().len(), 1, "{seeds:?}");
 
         world.run_for(secs(300));
         assert!(world.node(hosts[0]).misses_all(), "{seeds:?}");
