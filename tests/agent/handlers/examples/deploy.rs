@@ -312,6 +312,19 @@ fn a_failed_deploy_keeps_a_submodule_and_its_ignored_files() {
 
 #[test]
 #[ignore = "tools"]
+fn a_deploy_that_one_submodule_stops_keeps_the_others() {
+    let site = with_new_submodule();
+    site.run("cd origin; git submodule -q add ../library second")
+        .success();
+    site.commit("v3", "git tag v3");
+    site.assert_deploys("v3", "v3");
+    site.run("touch site/second/upload").success();
+    site.assert_fails("v1", "submodule second cannot be removed");
+    site.run("test -e site/library/page").success();
+}
+
+#[test]
+#[ignore = "tools"]
 fn a_submodule_that_the_version_lacks_is_removed_unless_it_has_edits() {
     let site = with_new_submodule();
     site.assert_deploys("v2", "v2");
