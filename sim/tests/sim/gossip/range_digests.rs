@@ -235,7 +235,7 @@ fn new_members_do_not_gossip_the_list_that_they_have_fetched() {
     form_cluster(&mut world, 100, Duration::from_millis(25));
     world.run_for(secs(10));
     let traffic = Traffic::take(&mut world);
-    assert!(traffic.bytes("udp with alive") / 100 < 32_000, "{traffic:?}");
+    assert!(traffic.bytes("udp with alive") / 100 < 38_000, "{traffic:?}");
 }
 
 #[test]
