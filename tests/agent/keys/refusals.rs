@@ -170,7 +170,8 @@ fn a_full_disk_stops_use_and_remove_in_all_forms_unless_forced() {
     let full = full
         .arg(format!("-snapshot={}/state", disk.path().display()))
         .start();
-    let (port, state) = (Port::reserve(), tempfile::tempdir().expect("a directory"));
+    let port = Port::reserve();
+    let state = tempfile::tempdir().expect("a directory");
     let program = embed(&port, &a, &state);
     wait_for_status(&a, &full, "alive");
     disk.shell("cat /dev/zero >full");
@@ -195,7 +196,8 @@ fn a_full_disk_stops_use_and_remove_in_all_forms_unless_forced() {
 fn the_library_refuses_a_new_primary_key_while_a_member_is_down() {
     let [a, mut b, mut c] = cluster(["a", "b", "c"]);
     stop(&mut b, &a);
-    let (port, state) = (Port::reserve(), tempfile::tempdir().expect("a directory"));
+    let port = Port::reserve();
+    let state = tempfile::tempdir().expect("a directory");
     let program = embed(&port, &a, &state);
     block_on(program.keys().install(&key(NEW))).expect("installed");
     assert_would_lock_out(block_on(program.keys().use_key(&key(NEW))), "b", "left");

@@ -23,7 +23,8 @@ fn restart_with(agent: &mut Agent, key: &str, more: &[&str]) {
 }
 
 fn pair() -> (Agent, Agent) {
-    let (a, b) = (plain("a").start(), plain("b").start());
+    let a = plain("a").start();
+    let b = plain("b").start();
     b.cli(&["join", &a.address()]).success();
     wait_all_alive(&[&a, &b]);
     (a, b)

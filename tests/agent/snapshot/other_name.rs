@@ -42,7 +42,8 @@ fn set_aside(agent: &Agent) -> Vec<String> {
 
 /// Returns `a`, and `b` with a handler run in progress for `v1` and a queued one for `v2`.
 fn pair_with_queued_run() -> (Agent, Agent) {
-    let (a, b) = (with_keyring_file("a").start(), with_keyring_file("b").start());
+    let a = with_keyring_file("a").start();
+    let b = with_keyring_file("b").start();
     b.cli(&["join", &a.address()]).success();
     wait_all_alive(&[&a, &b]);
     b.write("hold", "");
@@ -96,7 +97,8 @@ fn a_name_that_returns_after_an_event_runs_nothing_old() {
 
 #[test]
 fn a_clone_forgets_its_origin_and_deletes_its_host_key_when_they_meet() {
-    let (a, mut clone) = (with_keyring_file("a").start(), with_keyring_file("clone").start());
+    let a = with_keyring_file("a").start();
+    let mut clone = with_keyring_file("clone").start();
     let _b = with_keyring_file("b").join(&a).start();
     stop(&mut clone, "TERM");
     a.info();
