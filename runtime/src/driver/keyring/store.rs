@@ -10,27 +10,32 @@
 //! A step of a rotation that excludes a host is always applied, and its write is retried, so that a full disk
 //! cannot keep a stolen host in the cluster.
 
+mod disk;
+mod open;
 mod retired;
+mod status;
 mod unused;
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use fyrd_keys::replace::{self, Access};
-use fyrd_keys::stored::{Content, Found, StorageKey, StoredKeyring};
+use fyrd_keys::stored::{Content, StorageKey, StoredKeyring};
 use fyrd_keys::{Fingerprint, Key, Keyring, file};
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::warn;
 
 use crate::blocking;
 use crate::go;
-use crate::members::report::KeysAtRestart;
 use crate::problem::Problem;
+use disk::save_file;
 use retired::RetiredKeys;
 use unused::Unused;
+
+pub use status::KeyStoreStatus;
 
 /// How long a key change waits for the stored keyring to be written.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,23 +56,6 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 /// Saves the agent's keyring to its keyring file or snapshot directory. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct KeyStore(Arc<Shared>);
-
-/// The state of a [`KeyStore`], without secrets.
-#[derive(Clone, Debug)]
-pub struct KeyStoreStatus {
-    /// A description of where the keys in use were loaded from.
-    pub source: String,
-    /// The path of the stored keyring, with the reason if it is not used; `None` if there is none.
-    pub stored_keyring_note: Option<String>,
-    /// Whether the next start will have the keys in use.
-    pub at_restart: KeysAtRestart,
-    /// If the next start will have different keys: why, and what the operator should do.
-    pub restart_warning: Option<String>,
-    /// A security warning with advice: a replaced key still decrypts the stored keyring, or a key is missing.
-    pub security_warning: Option<String>,
-    /// The key that was most recently installed in this run, unless it was removed or is the only key.
-    pub newest_key: Option<Fingerprint>,
-}
 
 #[derive(Default)]
 struct Shared {
@@ -161,45 +149,6 @@ impl State {
 }
 
 impl KeyStore {
-    /// Opens the store. If the configured key in `ring` decrypts a stored keyring, that keyring replaces it.
-    /// Call this while holding the snapshot's lock.
-    pub(in crate::driver) fn open(
-        ring: &mut Option<Keyring>,
-        file: Option<PathBuf>,
-        snapshot: Option<&Path>,
-    ) -> Result<KeyStore, Problem> {
-        let configured = if file.is_none() {
-            ring.as_ref().map(Keyring::primary)
-        } else {
-            None
-        };
-        let mut state = State {
-            configured_key: configured.map(Key::fingerprint),
-            storage_key: configured.map(StorageKey::derive),
-            ..State::default()
-        };
-
-        let configured = configured.cloned();
-        let stored = snapshot.map(StoredKeyring::in_directory);
-        if let Some(stored) = &stored {
-            restore(stored, configured.as_ref(), ring, &mut state)?;
-        }
-        state.keys = ring.as_ref().map(fingerprints).unwrap_or_default();
-        if let Some(warning) = state.exposure_warning() {
-            warn!(target: "agent", "{warning}");
-        }
-
-        let retired = file.as_deref().zip(ring.clone());
-        Ok(KeyStore(Arc::new(Shared {
-            retired: retired.map(|(file, ring)| Mutex::new(RetiredKeys::open(file, ring))),
-            keyring_file: file,
-            primary_at_start: state.keys.first().copied(),
-            stored,
-            state: Mutex::new(state),
-            ..Shared::default()
-        })))
-    }
-
     /// True if the agent has a keyring file or a snapshot.
     pub(super) fn can_save(&self) -> bool {
         self.0.keyring_file.is_some() || self.0.stored.is_some()
@@ -472,306 +421,12 @@ impl Shared {
                 .unwrap_or_else(PoisonError::into_inner),
         )
     }
-
-    /// Writes `new` as the stored keyring. On failure, tries to restore `old` and returns the error.
-    fn store_or_fail(&self, old: &Keyring, new: &Keyring) -> Result<(), Problem> {
-        let key = self.state().storage_key.clone();
-        let (stored, mut key) = self.stored.as_ref().zip(key).ok_or("there is no snapshot")?;
-        let failed = |error| format!("write {}: {}", stored.pattern(), go::os_error(&error));
-        let before = key.encrypt(old).map_err(failed)?;
-
-        let is_replaced = !new.holds_back()
-            && old.is_held(new.primary())
-            && new.primary().fingerprint() != key.configured();
-        key.is_exposed |= is_replaced;
-        let content = key.encrypt(new).map_err(failed)?;
-
-        if let Err(error) = stored.store(&content) {
-            // The first copy may already have the new content, so restore the old one. If that fails too, the
-            // first write has most likely failed as well.
-            let _ = stored.store(&before);
-            return Err(failed(error).into());
-        }
-
-        let mut state = self.state();
-        state.record_keys(new);
-        state.storage_key = Some(key);
-        state.expected_file_content = Some(content);
-        state.unused = None;
-        state.write_error = None;
-        if is_replaced && let Some(warning) = state.exposure_warning() {
-            warn!(target: "agent", "{warning}");
-        }
-        self.changed.notify_one();
-        Ok(())
-    }
-
-    /// Rewrites each copy of the stored keyring that is missing, damaged or out of date.
-    fn repair_stored_keyring(&self) {
-        let content = self.state().expected_file_content.clone();
-        let (Some(stored), Some(content)) = (&self.stored, content) else {
-            return;
-        };
-
-        // After a failed sync, a copy can have the right content without being on the disk.
-        let has_write_failed = self.state().has_write_failed;
-        let result = if has_write_failed {
-            stored.rewrite(&content)
-        } else {
-            stored.store(&content)
-        };
-        let mut state = self.state();
-        state.has_write_failed = result.is_err();
-        if state.expected_file_content.as_ref() != Some(&content) {
-            // The keys have changed again meanwhile.
-            return;
-        }
-
-        state.write_error = result.err().map(|error| go::os_error(&error));
-        let was_logged = state.is_error_logged;
-        state.is_error_logged = state.write_error.is_some();
-        match (&state.write_error, was_logged) {
-            (Some(reason), false) => warn!(target: "agent", "{}", unsaved_warning(stored.pattern(), reason)),
-            (None, true) => info!(target: "agent", "The keyring is now stored in {}", stored.pattern()),
-            _ => {}
-        }
-    }
-
-    /// Retries a write of the keyring file that has failed.
-    fn retry_file_write(&self) {
-        let pending_keyring = self.state().pending_keyring.clone();
-        if let (Some(path), Some(ring)) = (&self.keyring_file, pending_keyring)
-            && file::save(path, &ring).is_ok()
-        {
-            let mut state = self.state();
-            state.pending_keyring = None;
-            state.write_error = None;
-            state.file_mismatch = None;
-            info!(target: "agent", "The keyring is now stored in {}", path.display());
-        }
-    }
-
-    fn reread_configured_key(&self) {
-        let is_configured = self.state().storage_key.is_some();
-        if is_configured
-            && let Some(read) = self.read_configured.get()
-            && let Some(key) = read()
-        {
-            self.state().configured_key = Some(key.fingerprint());
-        }
-    }
-
-    /// The keyring file, unless it is a pipe, as in `-keyring-file=<(...)`, which cannot be read twice.
-    fn readable_file(&self) -> Option<&Path> {
-        self.keyring_file
-            .as_deref()
-            .filter(|path| path.is_file() || !path.exists())
-    }
-
-    /// Rewrites the keyring file if another program has put a retired primary key back, which would lock this host out.
-    fn undo_reset_of_file(&self) {
-        if let Some(path) = self.readable_file()
-            && let Ok(found) = file::load(path)
-            && let Some(ring) = self.retired().and_then(|retired| retired.replacement_for(&found))
-        {
-            let outcome = match file::save(path, &ring) {
-                Ok(()) => "has been rewritten with the keys in use".to_owned(),
-                Err(error) => format!("cannot be rewritten: {error}"),
-            };
-            warn!(
-                target: "agent",
-                "The keyring file {} was reset to the retired key {}, and {outcome}. Stop the program that overwrites it",
-                path.display(),
-                found.primary().fingerprint()
-            );
-        }
-    }
-
-    /// Records whether the keyring file still contains the keys in use.
-    fn verify_file(&self) {
-        let Some(path) = self.readable_file() else {
-            return;
-        };
-
-        let found = file::load(path).map(|ring| fingerprints(&ring));
-        let mut state = self.state();
-        state.file_mismatch = match found {
-            Ok(keys) if is_subset_with_same_primary(&keys, &state.keys) && keys.len() == state.keys.len() => {
-                None
-            }
-            Ok(keys) => Some(format!(
-                "has changed, so the next restart will use different keys: {} instead of {} (primary first)",
-                format_list(&keys),
-                format_list(&state.keys)
-            )),
-            Err(error) => Some(format!("cannot be read, so the next restart will fail: {error}")),
-        };
-    }
-
-    fn delete_obsolete(&self) {
-        let Some(stored) = &self.stored else {
-            return;
-        };
-        if !self.state().has_obsolete_keyring() {
-            return;
-        }
-
-        let result = stored.delete();
-        let files = stored.pattern();
-        let mut state = self.state();
-        match result {
-            Ok(()) => {
-                state.unused = None;
-                info!(target: "agent", "Deleted the unused stored keyring {files}");
-            }
-            Err(error) if !state.is_error_logged => {
-                state.is_error_logged = true;
-                let reason = go::os_error(&error);
-                warn!(target: "agent", "Failed to delete the unused stored keyring {files}: {reason}; retrying");
-            }
-            Err(_) => {}
-        }
-    }
-
-    fn status(&self) -> KeyStoreStatus {
-        let state = self.state();
-        let (at_restart, warning) = match self.restart_warning(&state) {
-            Some((at_restart, warning)) => (at_restart, Some(warning)),
-            None => (KeysAtRestart::Kept, None),
-        };
-        let files = self
-            .stored
-            .as_ref()
-            .map(StoredKeyring::pattern)
-            .unwrap_or_default();
-        let is_stored = state.expected_file_content.is_some();
-        let started_with = state.storage_key.as_ref().map(StorageKey::configured);
-
-        KeyStoreStatus {
-            source: match (&self.keyring_file, started_with) {
-                (Some(file), _) => format!("keyring file {}", file.display()),
-                (None, Some(key)) if state.keys == [key] => "configured key".to_owned(),
-                (None, Some(key)) if is_stored => {
-                    format!("stored keyring, in place of the configured key {key}")
-                }
-                (None, _) => "key changes since the start, in memory only".to_owned(),
-            },
-            stored_keyring_note: match &state.unused {
-                Some(unused) => Some(unused.describe_with_retention(&files)),
-                None if is_stored => Some(files),
-                None => self.new_key_refusal.get().map(|reason| format!("none: {reason}")),
-            },
-            at_restart,
-            restart_warning: warning,
-            security_warning: match state.missing_key_reasons.as_slice() {
-                [] => state.exposure_warning(),
-                signs => Some(format!("{NO_KEY_WARNING}: {}", signs.join("; "))),
-            },
-            newest_key: state
-                .newest_key
-                .filter(|key| state.keys.len() > 1 && state.keys.contains(key)),
-        }
-    }
-
-    /// If the next start will not have the keys in use, returns the reason and a warning for the operator.
-    fn restart_warning(&self, state: &State) -> Option<(KeysAtRestart, String)> {
-        let primary = state.keys.first()?;
-        if let Some(file) = &self.keyring_file {
-            if let Some(reason) = &state.write_error {
-                return Some((KeysAtRestart::Unsaved, unsaved_warning(file.display(), reason)));
-            }
-            let file = file.display();
-            let mismatch = state.file_mismatch.as_ref()?;
-            let warning = format!(
-                "The keyring file {file} {mismatch}. If that was not intended, rewrite it with the keys in \
-                 use: run 'fyrd keys use {primary}'"
-            );
-            return Some((KeysAtRestart::FileChanged, warning));
-        }
-
-        let configured = state.configured_key?;
-        let is_reconfigured = !state.storage_key.as_ref()?.opens_with(configured);
-        if !is_reconfigured && let Some(stored) = &self.stored {
-            let warning = unsaved_warning(stored.pattern(), state.write_error.as_ref()?);
-            return Some((KeysAtRestart::Unsaved, warning));
-        }
-
-        let (at_restart, advice) = if is_reconfigured {
-            (
-                KeysAtRestart::Reconfigured,
-                "Put the cluster's current key into the configuration, then reload",
-            )
-        } else {
-            (
-                KeysAtRestart::NoStorage,
-                "Put the cluster's current key into the configuration; with a snapshot, later key changes \
-                 survive a restart",
-            )
-        };
-        let warning = format!(
-            "The next restart will use the configured key {configured} instead of the key in use, {primary}. {advice}"
-        );
-        (configured != *primary).then_some((at_restart, warning))
-    }
 }
 
 impl std::fmt::Debug for KeyStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("KeyStore").finish_non_exhaustive()
     }
-}
-
-/// Replaces `ring` with the stored keyring if the configured key decrypts it, and logs which keys are used.
-fn restore(
-    stored: &StoredKeyring,
-    key: Option<&Key>,
-    ring: &mut Option<Keyring>,
-    state: &mut State,
-) -> Result<(), Problem> {
-    let files = stored.pattern();
-    let instead = match (key, &ring) {
-        (Some(key), _) => format!("the configured key {}", key.fingerprint()),
-        (None, Some(_)) => "the keyring file".to_owned(),
-        (None, None) => {
-            if stored.exists() {
-                let sign = format!("the stored keyring {files} is not used; configure the key");
-                warn!(target: "agent", "{NO_KEY_WARNING}: {sign}");
-                state.missing_key_reasons.push(sign);
-            }
-            return Ok(());
-        }
-    };
-
-    let unused = match stored.load(key).map_err(|error| error.to_string())? {
-        Found::Nothing => return Ok(()),
-        Found::Keys {
-            ring: keys,
-            key: storage_key,
-            content,
-            is_only_copy,
-        } => {
-            let count = keys.len();
-            let primary = keys.primary().fingerprint();
-            if !keys.keys().eq(key) {
-                info!(target: "agent", "Using the stored keyring (keys: {count}, primary: {primary}) instead of {instead}");
-            }
-            if is_only_copy {
-                warn!(target: "agent", "One copy of the stored keyring is damaged or out of date; nothing is lost");
-            }
-
-            *ring = Some(keys);
-            state.storage_key = Some(*storage_key);
-            state.expected_file_content = Some(content);
-            return Ok(());
-        }
-        Found::OtherKey(_) if key.is_none() => Unused::KeyringFile,
-        Found::OtherKey(fingerprint) => Unused::OtherKey(fingerprint),
-        _ => Unused::Damaged,
-    };
-
-    warn!(target: "agent", "Using {instead}. The stored keyring {}", unused.describe_with_retention(&files));
-    state.unused = Some(unused);
-    Ok(())
 }
 
 const NO_KEY_WARNING: &str = "This agent runs without a key";
@@ -785,32 +440,6 @@ fn unsaved_warning(files: impl std::fmt::Display, reason: &str) -> String {
 
 fn fingerprints(ring: &Keyring) -> Vec<Fingerprint> {
     ring.keys().map(Key::fingerprint).collect()
-}
-
-/// True if both lists have the same primary key, and `all` has each key of `some`.
-fn is_subset_with_same_primary(some: &[Fingerprint], all: &[Fingerprint]) -> bool {
-    some.first() == all.first() && some.iter().all(|key| all.contains(key))
-}
-
-fn format_list(keys: &[Fingerprint]) -> String {
-    let keys: Vec<String> = keys.iter().map(Fingerprint::to_string).collect();
-    keys.join(", ")
-}
-
-/// Saves `new` to the keyring file. If that fails after the file was replaced, restores `old`; if that fails
-/// too, the error says so.
-fn save_file(path: &Path, old: &Keyring, new: &Keyring) -> Result<(), Problem> {
-    let Err(error) = file::save(path, new) else {
-        return Ok(());
-    };
-    let replaced = file::load(path).is_ok_and(|found| found.keys().eq(new.keys()));
-    if replaced && let Err(again) = file::save(path, old) {
-        return Err(format!(
-            "{error}; the file now holds the changed keyring, and restoring the old one failed: {again}"
-        )
-        .into());
-    }
-    Err(error.to_string().into())
 }
 
 #[cfg(test)]

@@ -1,9 +1,12 @@
 //! Tests of the key store with failing and slow disks.
 
+use std::path::Path;
+
 use fyrd_keys::Cipher;
 
 use super::*;
 use crate::logged::LogCounter;
+use crate::members::report::KeysAtRestart;
 
 fn ring(keys: &[u8]) -> Keyring {
     let key = |byte: &u8| Key::from_bytes(Cipher::Aes256Gcm, &[*byte; 32]).unwrap();
