@@ -156,6 +156,22 @@ fn a_frozen_disk_delays_no_drain_or_check_and_then_stores_the_last_drain() {
 
 #[test]
 #[ignore = "root"]
+fn an_event_before_the_join_gets_a_warning_if_the_disk_has_just_frozen() {
+    let device = Device::format();
+    let absent_seed = Port::reserve();
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .arg(format!("-snapshot={}/state", device.path().display()))
+        .arg(format!("-retry-join=127.0.0.1:{}", absent_seed.number()))
+        .start();
+
+    let _frozen = Frozen::new(&device);
+    let sent = agent.cli(&["event", "deploy"]);
+    assert_eq!(sent.code, Some(0), "{sent:?}");
+    assert!(sent.stderr.contains("no working snapshot"), "{sent:?}");
+}
+
+#[test]
+#[ignore = "root"]
 fn handlers_run_on_a_frozen_disk_and_their_tmpdir_comes_back() {
     let device = Device::format();
     let cache = device.path().join("fyrd-tmp");
