@@ -304,6 +304,22 @@ fn a_return_from_a_run_without_the_snapshot_keeps_the_key_and_repeats_no_event()
 }
 
 #[test]
+fn a_drain_does_not_return_after_a_run_without_the_snapshot() {
+    let mut a = plain("a").start();
+    a.cli(&["drain", "-wait=0s"]).success();
+    restart_with(&mut a, KEY_32, &[]);
+    assert!(a.info()["tags"].contains_key("drain"));
+
+    restart_with(&mut a, KEY_32, &["-snapshot="]);
+    restart_with(&mut a, KEY_32, &[]);
+    let info = a.info();
+    assert!(
+        !info.get("tags").is_some_and(|tags| tags.contains_key("drain")),
+        "{info:?}"
+    );
+}
+
+#[test]
 fn a_return_to_an_earlier_port_repeats_no_event_and_fetches_the_missed_ones() {
     let (a, mut b) = pair();
     stop(&mut b, "INT");

@@ -15,11 +15,13 @@ use fyrd_keys::replace::{Access, replace_bytes, sync_directory};
 
 use crate::snapshot::batch::max_marks;
 use crate::snapshot::codec::Checkpoint;
+use crate::snapshot::drain::DRAIN_FILE;
 use crate::snapshot::files::is_missing;
 use crate::snapshot::names::{BINDING_FILE, BYPASSED_FILE};
 use crate::snapshot::{directory, log, placement};
 
-/// Records in a snapshot that its node runs without it. Does nothing if the snapshot is gone, or an agent is using it.
+/// Records in a snapshot that its node runs without it, and ends its drain. Does nothing if the snapshot is gone, or an
+/// agent is using it.
 ///
 /// # Errors
 /// If the marker cannot be written.
@@ -27,6 +29,8 @@ pub fn mark_bypassed(path: &Path) -> io::Result<()> {
     if is_missing(path) || is_bypassed(path) || directory::is_locked(path) {
         return Ok(());
     }
+    // That run is not drained by this file, and cannot remove it. The marker's write syncs the removal.
+    let _ = fs::remove_file(path.join(DRAIN_FILE));
     replace_bytes(&path.join(BYPASSED_FILE), Access::Owner, b"").map_err(|error| error.source)
 }
 
