@@ -59,7 +59,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
     };
 
-    // The package's upgrade shows only lines with this priority.
+    // If the check fails, the package's upgrade shows only lines with this priority.
     let refuse = |reason: String| Failure::error(format_for_stdout(Level::Err, &format!("error: {reason}")));
     let flags = flags::parse_leading(define(), &words).map_err(|error| match error.line() {
         Some(line) if main_pid.is_some() => refuse(line),

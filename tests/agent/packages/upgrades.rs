@@ -46,7 +46,12 @@ fn an_upgrade_restarts_an_agent_unless_it_would_not_start_again() {
             systemctl daemon-reload; systemctl restart fyrd; {preparation}"
         ));
         let before = on(PRINT_MAIN_PID);
-        assert_eq!(on(UPGRADE_COMMAND), "", "{lines} {preparation}");
+        let output = on(UPGRADE_COMMAND);
+        let mut messages = output.lines().filter_map(|line| line.strip_prefix("fyrd: "));
+        assert!(
+            messages.all(|message| message.starts_with("warning: ")),
+            "{lines} {preparation}: {output}"
+        );
         assert_ne!(on(PRINT_MAIN_PID), before, "{lines} {preparation}");
         on("systemctl is-active fyrd");
     }
@@ -57,6 +62,23 @@ fn an_upgrade_restarts_an_agent_unless_it_would_not_start_again() {
     assert!(output.contains("line 1: unknown key 'nodename'"), "{output}");
     assert!(output.contains("the old version keeps running"), "{output}");
     assert_eq!(on(PRINT_MAIN_PID), before);
+}
+
+#[test]
+#[ignore = "root"]
+fn an_upgrade_names_a_handler_that_the_new_agent_skips() {
+    let hosts = Hosts::start(&["alpha"]);
+    let on = |script: &str| hosts.succeed(0, script);
+    on(r#"mkdir /srv/handlers
+        printf '#!/bin/sh\n# fyrd-on: user\ntrue\n' | install -m 755 /dev/stdin /srv/handlers/deploy
+        echo "{\"handler_dir\": \"/srv/handlers\", \"encrypt_key\": \"$(fyrd keygen)\"}" >/etc/fyrd/agent.json
+        chown root:fyrd /etc/fyrd/agent.json; chmod 640 /etc/fyrd/agent.json
+        systemctl restart fyrd"#);
+    assert_eq!(on(UPGRADE_COMMAND), "");
+
+    on("echo '# fyrd-once: yes' >>/srv/handlers/deploy");
+    let output = on(UPGRADE_COMMAND);
+    assert!(output.contains("line 4 has fyrd-once"), "{output}");
 }
 
 /// dpkg calls postinst with the same arguments in both cases.
