@@ -53,6 +53,17 @@ fn assert_handlers_have_full_access(agent: &Agent) {
 }
 
 #[test]
+fn a_refusal_names_the_flag_that_reaches_a_socket_at_an_unusual_path() {
+    let agent = start_agent(Kind::Fyrd);
+    let refused = agent.cli(&["event", "deploy"]);
+    let mut words = refused.stdout.split([' ', ',']);
+    let flag = words.find(|word| word.starts_with("-rpc-addr="));
+    Kind::Fyrd
+        .run(&["event", flag.expect("a flag"), "deploy"])
+        .success();
+}
+
+#[test]
 fn clients_without_the_socket_or_a_token_may_only_read() {
     let mut agent = start_agent(Kind::Fyrd);
     let mode = std::fs::metadata(agent.file("orders.sock"))

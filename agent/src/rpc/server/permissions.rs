@@ -3,6 +3,7 @@
 
 use crate::events::filter::EventFilter;
 use crate::listen::{Origin, User};
+use crate::rpc::dial::SYSTEM_ADMIN_SOCKET;
 use crate::rpc::types::{HostsRequest, Request};
 
 /// The error for a request that [`is_allowed_after_leave`] refuses.
@@ -47,10 +48,19 @@ impl Permissions {
 /// The error for a request that a read-only client may not make. It says how to get full access.
 pub(super) fn denial(origin: &Origin) -> String {
     match origin {
-        Origin::Local(socket) | Origin::Remote(socket) => format!(
-            "Permission denied: run fyrd as root or as a member of the group that owns {socket}, or pass the \
-             agent's token (rpc_auth)"
-        ),
+        Origin::Local(socket) | Origin::Remote(socket) => {
+            // Commands find only the socket at the usual path by themselves.
+            let flag = if **socket == *SYSTEM_ADMIN_SOCKET {
+                String::new()
+            } else {
+                let path = std::path::absolute(&**socket).unwrap_or_else(|_| (&**socket).into());
+                format!(", with -rpc-addr=unix:{}", path.display())
+            };
+            format!(
+                "Permission denied: run fyrd as root or as a member of the group that owns {socket}{flag}, or pass \
+                 the agent's token (rpc_auth)"
+            )
+        }
         _ if cfg!(windows) => "Permission denied: run fyrd on the agent's host, as an administrator or under the \
             agent's account. To admit other clients, set rpc_auth, and give the token to all clients and handlers"
             .to_owned(),
