@@ -275,7 +275,7 @@ mod tests {
         fs::write(&path, b"# Z\xfcrich\n").unwrap();
         let error = KnownHosts::load(&path).unwrap_err().to_string();
         assert!(
-            error.ends_with("line 1 is not UTF-8; save the file as UTF-8"),
+            error.contains("line 1 is not UTF-8; save the file as UTF-8"),
             "{error}"
         );
 

@@ -22,7 +22,7 @@ pub struct Text(Zeroizing<String>);
 
 /// A decoding error: the file is in a legacy code page, is UTF-16 without a byte-order mark, or is binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line} is not UTF-8; save the file as UTF-8")]
+#[error("line {line} is not UTF-8; save the file as UTF-8, or restore it if it is damaged")]
 pub struct NotText {
     /// The first line with invalid bytes or a NUL, counted from 1.
     pub line: usize,
@@ -220,7 +220,10 @@ mod tests {
         assert_eq!(Text::read(&path).unwrap().as_str(), "a\n");
         fs::write(&path, b"a\n\xe4").unwrap();
         let error = Text::read(&path).unwrap_err();
-        assert_eq!(error.to_string(), "line 2 is not UTF-8; save the file as UTF-8");
+        assert_eq!(
+            error.to_string(),
+            "line 2 is not UTF-8; save the file as UTF-8, or restore it if it is damaged"
+        );
         assert_eq!(
             Text::read(dir.path().join("b")).unwrap_err().kind(),
             ErrorKind::NotFound

@@ -133,8 +133,8 @@ impl Plan {
         if let (None, Some(path)) = (&renamed, snapshots.find_any()) {
             warn!(
                 target: "agent",
-                "This key does not open the snapshot {}, so the agent starts as a new member. If the host has only \
-                 missed a key change, start it with its earlier key, and run 'fyrd keys recover'",
+                "This key does not open the snapshot {}, so the agent starts as a new member, and skips the events \
+                 that it has missed",
                 path.display()
             );
         }
