@@ -150,12 +150,8 @@ impl Findings {
 
     fn check_handlers(&mut self, options: &Options, mut handlers: Vec<HandlerSpec>) {
         for spec in &handlers {
-            // An object may contain a long command with a password, so only its events are shown.
-            let name = if options.event_handlers.contains(&spec.text) {
-                spec.text.clone()
-            } else {
-                spec.format_filters()
-            };
+            // The command may contain a password, so only the handler's events and its program are shown.
+            let name = spec.format_filters();
             self.check_program(&format!("event handler '{name}'"), &spec.script, spec.shell);
         }
 
