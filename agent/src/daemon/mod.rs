@@ -144,7 +144,7 @@ impl Agent {
     pub async fn leave_cluster(&self) -> Result<(), Problem> {
         self.set_leave_cause(LeaveCause::Retirement);
         self.retry_snapshot().await;
-        self.0.handlers.retire(self.0.options.borrow().rejoin_after_leave);
+        self.0.handlers.retire();
         self.0.handlers.begin_leave();
         self.0.handlers.wait_for_once_jobs().await;
         self.announce_leave().await

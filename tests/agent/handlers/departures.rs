@@ -232,30 +232,6 @@ fn a_host_that_retires_runs_its_queued_leaves_before_it_exits() {
 }
 
 #[test]
-fn a_host_that_retires_runs_its_queued_user_events_unless_it_would_rejoin() {
-    for (flags, before_exit, after_restart) in [(&[][..], 1, 0), (&["-rejoin"][..], 0, 1)] {
-        let mut a = watcher()
-            .arg("-event-handler=user:deploy=echo deploy >>runs")
-            .args(flags.iter().copied())
-            .start();
-        let deploys = |lines: Vec<String>| lines.iter().filter(|line| *line == "deploy").count();
-        block_queue(&a);
-        send(&a, "deploy");
-        a.wait_for_log("Received event: user-event: deploy");
-
-        a.cli(&["leave"]).success();
-        a.wait_for_log("requesting serf shutdown");
-        release_queue(&a);
-        a.wait_for_exit();
-        assert_eq!(deploys(a.lines("runs")), before_exit, "{flags:?}");
-
-        a.write("runs", "");
-        a.restart();
-        assert_eq!(deploys(take_runs(&a)), after_restart, "{flags:?}");
-    }
-}
-
-#[test]
 fn a_queued_once_job_for_a_leave_is_not_stored() {
     let config =
         r#"{"event_handlers": [{"on": "member-leave", "once": "yes", "command": "echo job >>runs"}]}"#;

@@ -245,7 +245,7 @@ async fn handle_stop_signal(
         .turned_off
         .contains("rejoin_after_leave")
     {
-        handlers.retire(false);
+        handlers.retire();
     }
     handlers.begin_leave();
     handlers.begin_shutdown();

@@ -30,8 +30,6 @@ pub(super) struct LeaveProgress {
     /// one of them may have requested the leave and be waiting for it.
     running_jobs: Cell<usize>,
     last_job_start: Cell<Option<Instant>>,
-    /// True if the next start stays out of the cluster, so that no run may wait for it.
-    is_final: Cell<bool>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,8 +70,8 @@ impl LeaveProgress {
 }
 
 impl Handlers {
-    /// Begins a leave: queued once jobs, and the runs ahead of them, may still start during the shutdown. In a
-    /// final leave, all runs may. Call this before [`Handlers::begin_shutdown`].
+    /// Begins a leave: queued once jobs, and the runs ahead of them, may still start during the shutdown.
+    /// Call this before [`Handlers::begin_shutdown`].
     pub fn begin_leave(&self) {
         if self.shared.leave.has_begun() {
             return;
@@ -83,19 +81,17 @@ impl Handlers {
             .phase
             .send_replace(Phase::FlushingCoalescedEvents);
         let active = self.active.borrow();
-        let is_final = self.shared.leave.is_final.get();
-        let exempt = active
+        let jobs = active
             .iter()
-            .filter(|handler| is_final || handler.spec.conditions.once.is_some());
-        let lanes = exempt.map(|handler| handler.lane.clone()).collect();
+            .filter(|handler| handler.spec.conditions.once.is_some());
+        let lanes = jobs.map(|handler| handler.lane.clone()).collect();
         self.shared
             .update_schedule(|schedule| schedule.exempt_from_shutdown(lanes));
     }
 
     /// Records that no restart is expected after this leave, so that the runs for departures start before the
-    /// exit. The leave is final unless a restart `would_rejoin`. Call this before [`Handlers::begin_leave`].
-    pub(crate) fn retire(&self, would_rejoin: bool) {
-        self.shared.leave.is_final.set(!would_rejoin);
+    /// exit. Call this before [`Handlers::begin_shutdown`].
+    pub(crate) fn retire(&self) {
         self.shared.update_schedule(Schedule::retire);
     }
 

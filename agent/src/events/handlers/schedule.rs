@@ -10,8 +10,7 @@
 //! * A run whose quorum is still being confirmed delays only its own handler.
 //! * During the shutdown, runs that are stored in the snapshot are *postponed* until the restart, if the
 //!   snapshot works. During a leave, the *once jobs* still start: the stored runs of handlers with `once`.
-//!   With [`Order::Sequential`], so do the runs ahead of them. A host that retires postpones no departure, and if it
-//!   will not rejoin, all its stored runs start like once jobs.
+//!   With [`Order::Sequential`], so do the runs ahead of them. A host that retires postpones no departure.
 //! * No stored run overtakes a postponed one.
 //!
 //! See [`crate::events`] for the terms *run*, *stored run* and *departure*.
@@ -46,7 +45,7 @@ pub(super) struct Schedule<L, J> {
     is_retiring: bool,
     is_shutting_down: bool,
     postpones_stored_runs: bool,
-    /// The `once` handlers during a leave, or all handlers during a final one. Their stored runs still start during the shutdown.
+    /// The `once` handlers during a leave. Their stored runs still start during the shutdown.
     exempt_lanes: BTreeSet<L>,
     /// During a leave, the newest queued once job. With sequential order, all runs ahead of it must start
     /// too.
