@@ -19,7 +19,7 @@ use fyrd_runtime::problem::Problem;
 
 /// The size at which buffered answers are flushed. Short answers are buffered and sent together if the client's next
 /// requests have already arrived.
-const RPC_ANSWER_BUFFER_BYTES: usize = 4 << 10;
+const RPC_ANSWER_BUFFER_BYTES: usize = 32 << 10;
 
 /// How long a buffered answer waits for the next answer.
 const RPC_ANSWER_FLUSH_DELAY: Duration = Duration::from_millis(1);
