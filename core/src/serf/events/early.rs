@@ -231,6 +231,10 @@ impl EarlyEvents {
             match cluster {
                 ClusterMatch::Same if is_wait_over => return self.pop_for_sending(cx),
                 ClusterMatch::Unknown if is_wait_over && is_due => {
+                    // Without a peer, nothing suggests that the node has been moved.
+                    if self.first_peer_at.is_none() {
+                        return self.pop_for_sending(cx);
+                    }
                     self.drop_oldest(cx, "has not recognised the cluster of the run that accepted it");
                 }
                 ClusterMatch::OtherKey => self.drop_oldest(cx, "has another key now"),

@@ -187,10 +187,16 @@ fn an_event_that_a_full_disk_has_refused_is_stored_when_there_is_room() {
 
 #[test]
 fn a_host_that_stops_with_a_failed_disk_handles_its_waiting_events() {
-    let (mut world, _, sender) = cluster_with_waiting_event();
-    world.set_disk(sender, Disk::Fails);
-    world.stop(sender);
-    assert_eq!(delivered_names(&world, sender), ["boot"]);
+    for is_restored in [false, true] {
+        let (mut world, _, sender) = cluster_with_waiting_event();
+        if is_restored {
+            world.crash(sender);
+            world.start(sender);
+        }
+        world.set_disk(sender, Disk::Fails);
+        world.stop(sender);
+        assert_eq!(delivered_names(&world, sender), ["boot"], "{is_restored}");
+    }
 }
 
 /// The host is its own seed, or has only discovery.
@@ -256,6 +262,27 @@ fn a_restarted_survivor_that_joins_its_own_address_sends_its_events_at_once() {
     assert_eq!(world.node(sender).events_awaiting_join_count(), 0);
     send(&mut world, sender, "next");
     assert_eq!(delivered_names(&world, sender), ["boot", "next"]);
+}
+
+/// It has nobody to rejoin, so it stops waiting, but has met no other cluster either.
+#[test]
+fn a_host_whose_members_have_all_failed_keeps_its_waiting_event_without_seeds() {
+    let mut world = lossy_world(1, "wan");
+    let hosts = add_cluster(&mut world, 2);
+    let [seed, sender] = [hosts[0], hosts[1]];
+    world.crash(seed);
+    world.run_for(secs(300));
+    world.stop(sender);
+    start_with_seed(&mut world, sender, seed);
+    send(&mut world, sender, "boot");
+
+    restart_without_seeds(&mut world, sender);
+    world.run_for(secs(120));
+    world.start(seed);
+    world.run_for(secs(120));
+    for host in hosts {
+        assert_eq!(delivered_names(&world, host), ["boot"]);
+    }
 }
 
 #[test]
