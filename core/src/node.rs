@@ -57,6 +57,7 @@ pub use crate::swim::sites::links::DeadLink;
 pub use config::{Addresses, Config, ConfigError, NatMode};
 pub use hold::HELD_OUTPUT;
 pub use input::{Input, StoreStatus};
+pub use outgoing::UNROUTED_MAX;
 pub use preformed::PreformedCluster;
 pub use sites::Site;
 

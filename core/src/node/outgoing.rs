@@ -9,7 +9,7 @@ use crate::swim::{Egress, PathTest};
 
 /// The maximum number of messages that may wait for a route. Further ones go to their target's announced
 /// address.
-const UNROUTED_MAX: usize = 1024;
+pub const UNROUTED_MAX: usize = 1024;
 
 impl Node {
     /// The next output. Pings that test a route come first, because other messages may wait for their acks.

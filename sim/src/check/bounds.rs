@@ -6,7 +6,7 @@ use super::lasting::ConditionTimer;
 use super::{Checker, HostState, WorldView};
 use crate::HostId;
 use fyrd_core::bounds::{MAX_ADDRESS_DISPUTES, MAX_RELAYS};
-use fyrd_core::node::{HELD_OUTPUT, Node};
+use fyrd_core::node::{HELD_OUTPUT, Node, UNROUTED_MAX};
 use fyrd_core::repeats::REPEATS_MAX;
 use fyrd_core::serf::{CACHED_ANSWER_BYTES_MAX, EVENT_RING_BYTES_MAX, MAX_OWN_QUERIES, MAX_RECENT_INTENTS};
 
@@ -62,6 +62,7 @@ fn bound(table: &str, node: &Node, view: &WorldView<'_>) -> usize {
         // The driver has taken all effects before a checker looks.
         "effects" | "wishes to swim" => 0,
         "effects held back" => HELD_OUTPUT,
+        "messages that wait for an address" => UNROUTED_MAX,
         "swim members" | "suspicions" | "moved members" | "members" | "coordinates" => names,
         // A refutation, one message about each node, and one from before it was forgotten and listed again.
         "swim broadcasts" => 2 * names + 1,
