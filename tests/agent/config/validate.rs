@@ -146,7 +146,7 @@ fn all_errors_of_all_files_are_reported_at_once() {
         "Invalid log level: LOUD",
         "error: Protocol version '9' too high",
         "random",
-        "error: seed 'exec=nosuch-program': nosuch-program: not found in this user's PATH",
+        "error: seed: nosuch-program: not found in this user's PATH",
         "warning: seed ':::': ",
         "warning: seed '127.0.0.1:99999': address 99999: invalid port",
         "warning: statsd_addr: address -1: invalid port",

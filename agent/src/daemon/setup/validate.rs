@@ -281,7 +281,8 @@ impl Findings {
 
         for (option, seed) in named {
             if let Some(line) = seeds::exec_command(seed) {
-                self.check_program(&format!("{option} '{seed}'"), line, Shell::System);
+                // The command may contain a password.
+                self.check_program(option, line, Shell::System);
                 continue;
             }
 
