@@ -245,7 +245,7 @@ impl EarlyEvents {
 
     fn pop_for_sending(&mut self, cx: &mut Context) -> Option<QueuedEvent> {
         let oldest = self.pop(cx)?;
-        if self.phase != Phase::Ended {
+        if self.phase != Phase::Ended || (oldest.is_restored && self.first_peer_at.is_none()) {
             warn!(
                 target: "serf",
                 "Sending user event '{}' before this agent has joined its cluster: members may skip it as old, so \
