@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::members::find;
 use super::{Checker, WorldView};
 use crate::link::Link;
 use crate::{HostId, Power};
-use fyrd_core::serf::{Event, MemberEventKind, MemberStatus, QueryKey, QueryUpdateKind};
+use fyrd_core::node::Node;
+use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, QueryKey, QueryUpdateKind};
 use fyrd_core::time::Time;
 
 /// The highest share of lost or damaged datagrams on a path that counts as working.
@@ -156,15 +158,28 @@ impl QueriesComplete {
 }
 
 /// The members that owe a response to a query that begins at `start`. A member that has only just started refuses
-/// retries, because its last run may have handled the query.
+/// retries, because its last run may have handled the query. Retries cannot reach one that the asker lists at an address
+/// that it has given up.
 fn required_responders(view: &WorldView<'_>, asker: HostId, start: Time) -> BTreeSet<HostId> {
     let is_fyrd = |id: HostId| !view.world.host(id).config.profile.behaves_as_serf();
     let is_old = |at: Time| start.since(at) > view.world.config.profile.probe_timeout;
     let members = view.active_hosts().filter(|&id| is_fyrd(asker) && is_fyrd(id));
-    members.filter(|&id| is_old(view.host_state(id).since)).collect()
+    let listed = view
+        .world
+        .host(asker)
+        .node()
+        .map(Node::members)
+        .unwrap_or_default();
+    let has_moved = |id: HostId| {
+        let is_lost = |member: &Member| !view.world.net.is_routable(id, member.addr.ip());
+        is_direct(view, id) && find(&listed, view.name(id)).is_some_and(is_lost)
+    };
+    members
+        .filter(|&id| is_old(view.host_state(id).since) && !has_moved(id))
+        .collect()
 }
 
-/// Returns true if both hosts run, list each other at their present addresses, and exchange datagrams that they can decrypt.
+/// Returns true if both hosts run, list each other as alive, and exchange datagrams that they can decrypt.
 fn are_linked(view: &WorldView<'_>, hosts: [HostId; 2], guests_are_served: bool) -> bool {
     let links = &view.world.net.links;
     let reaches = |from: HostId, to: HostId| {
