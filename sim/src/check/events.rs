@@ -94,8 +94,10 @@ impl ExactlyOnce {
                 }
             }
 
+            // A host that has left keeps its waiting events for the next run.
             if log.has_unsent()
                 && view.calm_since.is_some()
+                && !view.host_state(id).departed
                 && let Some(node) = view.world.host(id).node()
             {
                 let stats = node.stats();
