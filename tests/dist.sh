@@ -96,9 +96,10 @@ for page in "$out"/files/man/*.1; do
 done
 bash -n "$out/files/completions/fyrd.bash"
 
-# What an operator does with the package, on a host with systemd.
+# What an operator does with the package, on a host with systemd. It has the address of the README's seed, or its events
+# would wait for a join.
 hosts=$(mktemp -d)/hosts
-tests/hosts.sh up "$hosts" 1 --while $$
+tests/hosts.sh up "$hosts" 1 --network 10.0.0 --while $$
 root=$(tests/hosts.sh root "$hosts" 1)
 mkdir "$root/tmp/dist"
 cp tests/dist/host.sh "${debs[@]}" "$root/tmp/dist"
