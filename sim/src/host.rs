@@ -327,6 +327,8 @@ impl Host {
     }
 
     pub(super) fn stop(&mut self, net: &mut Net) {
+        #[cfg(feature = "campaign")]
+        self.sent.note_stop();
         self.call(net, |endpoint, now| endpoint.flush_queued_events(now));
         self.drain_outputs(net);
         self.crash(net);

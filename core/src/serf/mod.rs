@@ -234,8 +234,9 @@ impl Serf {
                 && !self.dialer.has_started_with_seeds,
             expects_peer: has_hosts_to_join || self.dialer.is_rejoining,
             has_attempt_ended: self.dialer.has_join_attempt_ended(),
+            gap_timeout: self.cx.config.profile.gap_timeout(self.members.len()),
         };
-        self.events.update_join_progress(now, progress);
+        self.events.update_join_progress(&self.cx, progress);
         if self.events_awaiting_join_count() > 0 {
             self.deliver_events();
             self.events.send_early_events(&mut self.cx);

@@ -17,7 +17,8 @@ use fyrd_core::wire::previous::Previous;
 /// An upper bound for the bytes of a gossip packet beside an event's name and payload.
 const PACKET_OVERHEAD: usize = 100;
 
-/// Promises that a host delivers one sender's events in the order in which they were sent.
+/// Promises that a host delivers one sender's events in the order in which they were sent, and its own events that have
+/// waited for the join after those that it has missed.
 ///
 /// An event may be late only if the host counts it, and only for the reasons in docs/internals/user-events.md. Hosts that
 /// behave as Serf promise nothing.
@@ -32,6 +33,7 @@ pub struct InOrder {
 struct Origin {
     sender: HostId,
     sent: Time,
+    must_follow_missed_events: bool,
 }
 
 #[derive(Debug, Default)]
@@ -79,12 +81,11 @@ impl InOrder {
             let sent = &view.world.host(id).sent.events;
             let events_read = std::mem::replace(&mut self.hosts.entry(id).or_default().read_sent, sent.len());
             for event in &sent[events_read..] {
-                let sender = id;
-                let sent = event.at;
-                self.origins
-                    .entry(event.key.clone())
-                    .or_default()
-                    .push(Origin { sender, sent });
+                self.origins.entry(event.key.clone()).or_default().push(Origin {
+                    sender: id,
+                    sent: event.at,
+                    must_follow_missed_events: event.must_follow_missed_events,
+                });
             }
             let events = &view.world.host(id).events;
             let events_read =
@@ -142,6 +143,21 @@ impl InOrder {
         } else {
             None
         }
+    }
+
+    /// The host's own event that has waited for the join and overtaken `missed`, although Lamport times showed the gap.
+    fn own_overtaker(&self, view: &WorldView<'_>, id: HostId, missed: &Delivery) -> Option<&Delivery> {
+        let receiver = &self.hosts[&id];
+        let own = receiver.deliveries[receiver.delivered_before..]
+            .iter()
+            .find(|own| {
+                own.origin.sender == id && own.origin.must_follow_missed_events && own.ltime > missed.ltime
+            })?;
+
+        let start = view.world.host(id).sent.starts.last()?;
+        let is_gap_hidden = self.is_gap_hidden(id, start.at, missed.ltime)
+            || start.restored.iter().any(|event| event.ltime >= missed.ltime);
+        (!is_gap_hidden).then_some(own)
     }
 
     /// Returns true if Lamport times cannot show the host that it lacks an event at `ltime`: another event has the same
@@ -305,6 +321,14 @@ impl Checker for InOrder {
                         overtaker.ltime
                     ));
                 }
+            }
+            if is_checked && let Some(own) = self.own_overtaker(view, id, &delivery) {
+                report.push(format!(
+                    "{} got event '{name}' ({}) after its own waiting event ({})",
+                    host.name(),
+                    delivery.ltime,
+                    own.ltime
+                ));
             }
             self.hosts.entry(id).or_default().deliveries.push(delivery);
         }

@@ -32,6 +32,8 @@ pub(crate) struct Sent {
     pub is_handled: bool,
     /// True if the sender should have waited for its join.
     pub is_sent_before_join: bool,
+    /// True if the event has waited for the join, and nothing has forced its sender to handle it before those it missed.
+    pub must_follow_missed_events: bool,
     /// The event floor that the sender stores. Earlier events predate its join, or may be another cluster's.
     pub sender_floor: u64,
 }
@@ -101,10 +103,13 @@ pub(crate) struct Log {
     was_disk_behind: bool,
     /// True if the host may have been in another cluster at the last crash.
     was_in_other_cluster: bool,
+    /// True from a leave or a clean stop until the next start.
+    is_stopping: bool,
 }
 
 impl Log {
     pub(crate) fn note_command(&mut self, now: Time, id: CommandId, command: &Command) {
+        self.is_stopping |= matches!(command, Command::Leave);
         if let Command::UserEvent {
             name,
             payload,
@@ -122,6 +127,10 @@ impl Log {
                 is_restored: false,
             });
         }
+    }
+
+    pub(crate) fn note_stop(&mut self) {
+        self.is_stopping = true;
     }
 
     pub(crate) fn note_lost_snapshot(&mut self) {
@@ -181,6 +190,7 @@ impl Log {
                 });
         }
         self.dropped = 0;
+        self.is_stopping = false;
     }
 }
 
@@ -294,15 +304,16 @@ impl Host {
         let waiting = node.events_awaiting_join_count();
         let dropped = node.dropped_early_event_count();
         let expects_peers = (self.has_seeds && !node.is_seed()) || !self.snapshot_peers.is_empty();
+        let has_started_within = |period| {
+            let start = self.sent.starts.last();
+            start.is_some_and(|start| now.since(start.local_time) < period)
+        };
+        let waits_for_gaps = !self.sent.is_stopping && has_started_within(self.config.profile.gap_timeout(1));
         let should_wait = expects_peers
             && !stats.has_merged
             && !self.config.profile.behaves_as_serf()
             && self.status_of(self.name()) == Some(MemberStatus::Alive)
-            && self
-                .sent
-                .starts
-                .last()
-                .is_some_and(|start| now.since(start.local_time) < JOIN_WAIT);
+            && has_started_within(JOIN_WAIT);
 
         for _ in std::mem::replace(&mut self.sent.dropped, dropped)..dropped {
             let event = self.sent.unsent.pop_front().expect("a dropped event has waited");
@@ -345,6 +356,7 @@ impl Host {
                 at: net.now,
                 is_handled,
                 is_sent_before_join: should_wait && now.since(event.accepted) < JOIN_WAIT,
+                must_follow_missed_events: waits_for_gaps && event.accepted < now && !event.is_handled,
                 sender_floor,
             });
         }

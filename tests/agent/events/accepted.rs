@@ -188,13 +188,7 @@ fn a_host_whose_start_joins_only_itself_keeps_waiting_for_its_members() {
     assert!(deploy(&b, "v3").contains(DEFERRED_WARNING));
 
     a.restart();
-    wait_for_deploys(&[&a], &["v1", "v2", "v3"]);
-    // Its peer has just restarted too, so the sender may handle its own events first.
-    until("the sender has caught up", || {
-        let mut runs = b.lines("runs");
-        runs.sort();
-        runs == ["v1", "v2", "v3"]
-    });
+    wait_for_deploys(&[&a, &b], &["v1", "v2", "v3"]);
 }
 
 #[test]

@@ -21,8 +21,8 @@ const LOCAL_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The number of events that may wait for the join.
 const EARLY_EVENTS_MAX: usize = 256;
 
-/// The longest wait after the first peer has answered, because an unreachable seed delays the end of the
-/// join.
+/// The longest wait after the first peer has answered, unless an earlier event is known to be missing. An unreachable seed
+/// delays the end of the join.
 const WAIT_AFTER_FIRST_PEER: Duration = Duration::from_secs(1);
 
 /// An entry of the queue.
@@ -77,6 +77,8 @@ pub(super) struct EarlyEvents {
     phase: Phase,
     started_at: Time,
     first_peer_at: Option<Time>,
+    /// The longest wait after the first peer has answered, while an earlier event is missing.
+    gap_timeout: Option<Duration>,
     /// True if the node knows of other hosts to join. Otherwise it may be the first host of its cluster, and waits no
     /// longer than [`LOCAL_WAIT_MAX`].
     pub expects_peer: bool,
@@ -105,6 +107,7 @@ impl EarlyEvents {
             phase: Phase::Off,
             started_at: now,
             first_peer_at: None,
+            gap_timeout: None,
             expects_peer: false,
             queue: events.into_iter().map(restore).collect(),
             dropped_count: 0,
@@ -167,7 +170,7 @@ impl EarlyEvents {
         });
 
         // This long after the start, a join is not imminent, and the local handlers should not lag behind.
-        if self.phase == Phase::Waiting && cx.now >= self.started_at + LOCAL_WAIT_MAX {
+        if self.is_waiting() && cx.now >= self.started_at + LOCAL_WAIT_MAX {
             for queued in &mut self.queue {
                 queued.due_at = cx.now;
             }
@@ -188,11 +191,29 @@ impl EarlyEvents {
         is_in_burst
     }
 
-    /// Ends the wait if the join is complete, or if the first peer answered long enough ago.
-    pub fn update_join_progress(&mut self, now: Time, has_peer: bool, has_joined: bool) {
+    /// Returns true until the node has joined and caught up, or has given up on that.
+    pub fn is_waiting(&self) -> bool {
+        self.phase == Phase::Waiting
+    }
+
+    /// Returns true if queued events wait for an earlier one, which the node must fetch.
+    pub fn waits_for_gap(&self) -> bool {
+        self.is_waiting() && self.gap_timeout.is_some() && !self.queue.is_empty()
+    }
+
+    /// Ends the wait if the join is complete, or if the first peer answered long enough ago. `gap_timeout` is set while an
+    /// earlier event is missing.
+    pub fn update_join_progress(
+        &mut self,
+        now: Time,
+        has_peer: bool,
+        has_joined: bool,
+        gap_timeout: Option<Duration>,
+    ) {
+        self.gap_timeout = gap_timeout;
         self.first_peer_at = self.first_peer_at.or(has_peer.then_some(now));
         let has_waited = self.end_of_wait().is_some_and(|end| end <= now);
-        if self.phase == Phase::Waiting && (has_joined || has_waited) {
+        if self.is_waiting() && ((has_joined && gap_timeout.is_none()) || has_waited) {
             self.phase = Phase::Ended;
         }
     }
@@ -200,7 +221,7 @@ impl EarlyEvents {
     /// Makes all events due, because the node is about to stop. If no peer has answered, and the snapshot `is_recording`,
     /// they are left to the next run instead.
     pub fn prepare_for_stop(&mut self, now: Time, is_recording: bool) {
-        if self.phase == Phase::Waiting {
+        if self.is_waiting() {
             self.phase = match self.first_peer_at {
                 Some(_) => Phase::Ended,
                 None if is_recording => return,
@@ -248,8 +269,8 @@ impl EarlyEvents {
         if self.phase != Phase::Ended || (oldest.is_restored && self.first_peer_at.is_none()) {
             warn!(
                 target: "serf",
-                "Sending user event '{}' before this agent has joined its cluster: members may skip it as old, so \
-                 send it again after the join",
+                "Sending user event '{}' before this agent has joined its cluster: members may skip it as old. After \
+                 the join, send it again only if they have not handled it",
                 oldest.event.name.escape_debug()
             );
         }
@@ -365,6 +386,6 @@ impl EarlyEvents {
     }
 
     fn end_of_wait(&self) -> Option<Time> {
-        Some(self.first_peer_at? + WAIT_AFTER_FIRST_PEER)
+        Some(self.first_peer_at? + self.gap_timeout.unwrap_or(WAIT_AFTER_FIRST_PEER))
     }
 }

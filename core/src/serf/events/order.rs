@@ -157,6 +157,14 @@ impl EventOrder {
         (self.is_catching_up || missing <= last).then_some(missing)
     }
 
+    /// The missing Lamport time that a new event would overtake, if any. A peer's clock can reveal it while no event
+    /// is held.
+    pub fn gap_before_clock(&self, cx: &Context, cache: &EventCache, floor: u64) -> Option<u64> {
+        let missing = self.first_missing_ltime(cx, cache, floor);
+        self.gap(cx, cache, floor)
+            .or((missing < cache.clock.time()).then_some(missing))
+    }
+
     /// Stops waiting for the gaps before the events that have been held for the whole timeout.
     pub fn handle_timeout(&mut self, cx: &Context, cache: &EventCache, floor: u64, members: usize) {
         let timeout = cx.config.profile.gap_timeout(members);

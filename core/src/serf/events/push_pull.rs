@@ -28,9 +28,13 @@ impl UserEvents {
         self.cache.take_push_pull_request() || std::mem::take(&mut self.last_cluster.wants_push_pull)
     }
 
-    /// The missing Lamport time that blocks the held events, if any.
+    /// The missing Lamport time that blocks the held events or the early events, if any.
     pub fn gap(&self, cx: &Context) -> Option<u64> {
-        self.ordering.gap(cx, &self.cache, self.floor())
+        if self.early.waits_for_gap() {
+            self.ordering.gap_before_clock(cx, &self.cache, self.floor())
+        } else {
+            self.ordering.gap(cx, &self.cache, self.floor())
+        }
     }
 
     /// Returns true from a restart until a peer has supplied the missed events.

@@ -32,6 +32,8 @@ pub(in crate::serf) struct JoinProgress {
     pub expects_peer: bool,
     /// True once the first attempt to join has ended, whether it succeeded or not.
     pub has_attempt_ended: bool,
+    /// The longest wait for a missing event.
+    pub gap_timeout: Duration,
 }
 
 impl UserEvents {
@@ -113,7 +115,8 @@ impl UserEvents {
     }
 
     /// Stops queueing events once the node has joined and caught up. Call this after each input.
-    pub fn update_join_progress(&mut self, now: Time, progress: JoinProgress) {
+    pub fn update_join_progress(&mut self, cx: &Context, progress: JoinProgress) {
+        let now = cx.now;
         let is_current = if progress.has_peer {
             !self.is_catching_up() && self.up_to_date_peer_deadline(now).is_none()
         } else {
@@ -123,8 +126,16 @@ impl UserEvents {
         // A user who joins the node to its own address gives up its former members.
         self.is_sole_survivor = progress.has_finished_joining && !self.last_cluster.has_met_peer();
         let has_joined = self.is_sole_survivor || (is_current && progress.has_attempt_ended);
+        // A peer that has restarted too sends its clock before it passes on its stored events.
+        let has_gap = progress.has_peer
+            && self.early.is_waiting()
+            && self
+                .ordering
+                .gap_before_clock(cx, &self.cache, self.floor())
+                .is_some();
+        let gap_timeout = has_gap.then_some(progress.gap_timeout);
         self.early
-            .update_join_progress(now, progress.has_peer, has_joined);
+            .update_join_progress(now, progress.has_peer, has_joined, gap_timeout);
     }
 
     /// Makes the queued events due, unless the next run can take them over.

@@ -1,8 +1,9 @@
 //! An event that waits for the join survives a restart and a long outage, and reaches only the sender's own cluster.
 
 use fyrd_core::serf::{Answer, Command, RetryJoin, Seeds};
-use fyrd_sim::check::{ExactlyOnce, Watch};
+use fyrd_sim::check::{ExactlyOnce, InOrder, Watch};
 use fyrd_sim::fault::Fault;
+use fyrd_sim::link::Link;
 use fyrd_sim::{Disk, HostId, World};
 
 use crate::support::{delivered_names, key, lossy_world, millis, secs, user_event};
@@ -102,6 +103,61 @@ fn a_waiting_event_is_handled_once_everywhere_however_its_sender_exits() {
             );
         }
     }
+}
+
+/// A cluster whose hosts are all down. The last one has missed the event `missed`.
+fn stopped_cluster(count: usize) -> (World, Vec<HostId>, HostId) {
+    let mut world = lossy_world(1, "wan");
+    let mut others = add_cluster(&mut world, count);
+    let sender = others.pop().unwrap();
+    world.stop(sender);
+    send(&mut world, others[0], "missed");
+    world.run_for(secs(10));
+    others.iter().for_each(|&host| world.stop(host));
+    (world, others, sender)
+}
+
+/// A restarted peer withholds its events from its first push/pull, but sends its clock.
+#[test]
+fn a_waiting_event_follows_the_missed_ones_when_all_hosts_restart() {
+    for count in [2, 5, 14] {
+        for latency in [1, 60, 400] {
+            for head_start in [0, 3] {
+                let (mut world, others, sender) = stopped_cluster(count);
+                world.net.links.set_usual(Link::steady(millis(latency)));
+                world.start(sender);
+                send(&mut world, sender, "boot");
+                world.run_for(secs(head_start));
+                others.iter().for_each(|&host| world.start(host));
+                world.run_for(secs(15));
+
+                for host in [sender, others[0]] {
+                    assert_eq!(
+                        delivered_names(&world, host),
+                        ["missed", "boot"],
+                        "{count} hosts, {latency} ms, {head_start} s ahead"
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// A peer with a new key never passes on its stored events.
+#[test]
+fn a_missed_event_that_no_peer_supplies_delays_a_waiting_event_by_one_timeout() {
+    let (mut world, others, sender) = stopped_cluster(2);
+    for host in [others[0], sender] {
+        world.set_key(host, Some(key(2)));
+        world.start(host);
+    }
+    send(&mut world, sender, "boot");
+    world.run_for(secs(32));
+    assert_eq!(world.node(sender).events_awaiting_join_count(), 1);
+
+    world.run_for(secs(3));
+    assert_eq!(delivered_names(&world, sender), ["boot"]);
+    assert_eq!(delivered_names(&world, others[0]), ["missed", "boot"]);
 }
 
 /// A member that has joined in the meantime would skip an event with the sender's old Lamport time.
@@ -436,5 +492,25 @@ fn the_checker_detects_a_waiting_event_that_a_restart_loses_or_repeats() {
         let found = format!("{:?}", watch.findings());
         assert!(found.contains(finding), "{found}");
         assert!(fault.is_some() || watch.exemptions().is_empty());
+    }
+}
+
+#[test]
+fn the_checker_detects_a_waiting_event_that_overtakes_a_missed_one() {
+    for is_planted in [false, true] {
+        let (mut world, others, sender) = stopped_cluster(2);
+        if is_planted {
+            world.plant(Fault::DelayEvent(sender));
+        }
+        let mut watch = Watch::with(vec![Box::new(InOrder::default())]);
+        world.start(sender);
+        send(&mut world, sender, "boot");
+        watch.run_for(&mut world, secs(3));
+        world.start(others[0]);
+        watch.run_for(&mut world, secs(15));
+
+        let found = format!("{:?}", watch.findings());
+        let finding = "n1 got event 'missed' (1) after its own waiting event (2)";
+        assert_eq!(found.contains(finding), is_planted, "{found}");
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of the events that this node sends.
 
+use super::catch_up::{OLD_CLUSTER, Remote, gossip_event, restarted};
 use super::*;
 use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::{MessageSelection, Token};
@@ -255,7 +256,9 @@ fn a_node_that_knows_no_host_to_join_queues_events_until_a_join_or_a_timeout() {
 
         for now in [NOW, at_millis(millis)] {
             serf.cx.now = now;
-            serf.events.early.update_join_progress(now, has_peer, has_joined);
+            serf.events
+                .early
+                .update_join_progress(now, has_peer, has_joined, None);
             serf.events.send_early_events(&mut serf.cx);
         }
 
@@ -264,5 +267,49 @@ fn a_node_that_knows_no_host_to_join_queues_events_until_a_join_or_a_timeout() {
             sent,
             "{events} {has_peer} {has_joined} {millis}"
         );
+    }
+}
+
+#[test]
+fn a_queued_event_makes_the_node_fetch_the_events_before_a_peers_clock() {
+    let mut node = restarted();
+    node.serf.queue_events_until_joined(true);
+    let withholding = Remote {
+        clock: 6,
+        ..OLD_CLUSTER
+    };
+    withholding.merge_into(&mut node);
+    node.serf.send_early_events(node.now);
+    assert_eq!(node.serf.gap(), None, "no event waits yet");
+
+    node.serf.user_event("boot", b"", false).unwrap();
+    node.serf.send_early_events(node.now + Duration::from_secs(2));
+    assert_eq!(node.serf.gap(), Some(5));
+
+    node.serf
+        .flush_queued_events(node.now + Duration::from_secs(2), true);
+    assert_eq!(node.serf.events_awaiting_join_count(), 0, "a stop does not wait");
+}
+
+/// The peer is behind the node's last run, so the catch-up goes on, and holds all events.
+#[test]
+fn a_queued_event_does_not_overtake_one_that_the_catch_up_holds() {
+    for is_one_held in [false, true] {
+        let mut node = restarted();
+        node.serf.queue_events_until_joined(true);
+        node.serf.user_event("boot", b"", false).unwrap();
+        let behind = Remote {
+            clock: 3,
+            ..OLD_CLUSTER
+        };
+        behind.merge_into(&mut node);
+        if is_one_held {
+            gossip_event(&mut node, 5, "missed");
+        }
+
+        for now in [node.now, node.now + Duration::from_secs(2)] {
+            node.serf.send_early_events(now);
+        }
+        assert_eq!(node.serf.events_awaiting_join_count(), usize::from(is_one_held));
     }
 }
