@@ -73,7 +73,7 @@ echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/yes
 const PRE_JOIN_NOTICES: [&str; 4] = [
     "Warning: the member list may be incomplete: no member of the last run has answered yet",
     "Warning: the member list may be incomplete: no seed has answered yet",
-    "Note: the event waits for the agent to join its cluster. Its handlers on this host run within 60 s.",
+    "Note: the event waits for the agent to join its cluster and catch up. Its handlers on this host run within 60 s.",
     "Warning: the agent has no working snapshot, so the event is lost if it stops before the join",
 ];
 

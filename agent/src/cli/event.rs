@@ -66,7 +66,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         rpc::show_list_warnings(terminal, &stats);
         if stats::WAITING_FOR_JOIN.get(&stats).is_some() {
             terminal.help(
-                "Note: the event waits for the agent to join its cluster. Its handlers on this host run within 60 s.\n",
+                "Note: the event waits for the agent to join its cluster and catch up. Its handlers on this host run within 60 s.\n",
             );
             if !is_recording(&stats) || has_unstored_events(&stats) {
                 terminal.help(

@@ -105,6 +105,8 @@ pub(crate) struct Log {
     was_in_other_cluster: bool,
     /// True from a leave or a clean stop until the next start.
     is_stopping: bool,
+    /// The last time, on the host's clock, at which an event waited before the first push/pull.
+    last_alone_at: Option<Time>,
 }
 
 impl Log {
@@ -191,6 +193,7 @@ impl Log {
         }
         self.dropped = 0;
         self.is_stopping = false;
+        self.last_alone_at = Some(now);
     }
 }
 
@@ -304,16 +307,27 @@ impl Host {
         let waiting = node.events_awaiting_join_count();
         let dropped = node.dropped_early_event_count();
         let expects_peers = (self.has_seeds && !node.is_seed()) || !self.snapshot_peers.is_empty();
-        let has_started_within = |period| {
-            let start = self.sent.starts.last();
-            start.is_some_and(|start| now.since(start.local_time) < period)
-        };
-        let waits_for_gaps = !self.sent.is_stopping && has_started_within(self.config.profile.gap_timeout(1));
         let should_wait = expects_peers
             && !stats.has_merged
             && !self.config.profile.behaves_as_serf()
             && self.status_of(self.name()) == Some(MemberStatus::Alive)
-            && has_started_within(JOIN_WAIT);
+            && self
+                .sent
+                .starts
+                .last()
+                .is_some_and(|start| now.since(start.local_time) < JOIN_WAIT);
+
+        let has_peer = stats.has_merged && stats.members - stats.failed - stats.left > 1;
+        if !stats.has_merged {
+            self.sent.last_alone_at = Some(now);
+        }
+        let gap_timeout = self.config.profile.gap_timeout(1);
+        let has_new_peer = has_peer
+            && self
+                .sent
+                .last_alone_at
+                .is_some_and(|at| now.since(at) < gap_timeout);
+        let waits_for_gaps = expects_peers && has_new_peer && !self.sent.is_stopping;
 
         for _ in std::mem::replace(&mut self.sent.dropped, dropped)..dropped {
             let event = self.sent.unsent.pop_front().expect("a dropped event has waited");

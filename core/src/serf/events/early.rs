@@ -78,7 +78,7 @@ pub(super) struct EarlyEvents {
     started_at: Time,
     first_peer_at: Option<Time>,
     /// The longest wait after the first peer has answered, while an earlier event is missing.
-    gap_timeout: Option<Duration>,
+    gap_wait: Option<Duration>,
     /// True if the node knows of other hosts to join. Otherwise it may be the first host of its cluster, and waits no
     /// longer than [`LOCAL_WAIT_MAX`].
     pub expects_peer: bool,
@@ -107,7 +107,7 @@ impl EarlyEvents {
             phase: Phase::Off,
             started_at: now,
             first_peer_at: None,
-            gap_timeout: None,
+            gap_wait: None,
             expects_peer: false,
             queue: events.into_iter().map(restore).collect(),
             dropped_count: 0,
@@ -198,22 +198,22 @@ impl EarlyEvents {
 
     /// Returns true if queued events wait for an earlier one, which the node must fetch.
     pub fn waits_for_gap(&self) -> bool {
-        self.is_waiting() && self.gap_timeout.is_some() && !self.queue.is_empty()
+        self.is_waiting() && self.gap_wait.is_some() && !self.queue.is_empty()
     }
 
-    /// Ends the wait if the join is complete, or if the first peer answered long enough ago. `gap_timeout` is set while an
+    /// Ends the wait if the join is complete, or if the first peer answered long enough ago. `gap_wait` is set while an
     /// earlier event is missing.
     pub fn update_join_progress(
         &mut self,
         now: Time,
         has_peer: bool,
         has_joined: bool,
-        gap_timeout: Option<Duration>,
+        gap_wait: Option<Duration>,
     ) {
-        self.gap_timeout = gap_timeout;
+        self.gap_wait = gap_wait;
         self.first_peer_at = self.first_peer_at.or(has_peer.then_some(now));
         let has_waited = self.end_of_wait().is_some_and(|end| end <= now);
-        if self.is_waiting() && ((has_joined && gap_timeout.is_none()) || has_waited) {
+        if self.is_waiting() && ((has_joined && gap_wait.is_none()) || has_waited) {
             self.phase = Phase::Ended;
         }
     }
@@ -346,7 +346,7 @@ impl EarlyEvents {
             warn!(
                 target: "serf",
                 "Handling user event '{}' on this host only: the other members get it once this agent has joined its \
-                 cluster",
+                 cluster and caught up",
                 queued.event.name.escape_debug()
             );
             cx.emit_event(Event::User {
@@ -386,6 +386,6 @@ impl EarlyEvents {
     }
 
     fn end_of_wait(&self) -> Option<Time> {
-        Some(self.first_peer_at? + self.gap_timeout.unwrap_or(WAIT_AFTER_FIRST_PEER))
+        Some(self.first_peer_at? + self.gap_wait.unwrap_or(WAIT_AFTER_FIRST_PEER))
     }
 }

@@ -157,12 +157,10 @@ impl EventOrder {
         (self.is_catching_up || missing <= last).then_some(missing)
     }
 
-    /// The missing Lamport time that a new event would overtake, if any. A peer's clock can reveal it while no event
-    /// is held.
+    /// The first missing Lamport time before the event clock, if any. A peer's clock can reveal it while no event is held.
     pub fn gap_before_clock(&self, cx: &Context, cache: &EventCache, floor: u64) -> Option<u64> {
         let missing = self.first_missing_ltime(cx, cache, floor);
-        self.gap(cx, cache, floor)
-            .or((missing < cache.clock.time()).then_some(missing))
+        (missing < cache.clock.time()).then_some(missing)
     }
 
     /// Stops waiting for the gaps before the events that have been held for the whole timeout.

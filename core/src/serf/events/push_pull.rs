@@ -30,11 +30,19 @@ impl UserEvents {
 
     /// The missing Lamport time that blocks the held events or the early events, if any.
     pub fn gap(&self, cx: &Context) -> Option<u64> {
-        if self.early.waits_for_gap() {
-            self.ordering.gap_before_clock(cx, &self.cache, self.floor())
-        } else {
-            self.ordering.gap(cx, &self.cache, self.floor())
+        match self.gap_before_held_events(cx) {
+            None if self.early.waits_for_gap() => self.gap_before_clock(cx),
+            gap => gap,
         }
+    }
+
+    pub(super) fn gap_before_held_events(&self, cx: &Context) -> Option<u64> {
+        self.ordering.gap(cx, &self.cache, self.floor())
+    }
+
+    pub(super) fn gap_before_clock(&self, cx: &Context) -> Option<u64> {
+        let floor = self.admission.floor_after_join();
+        self.ordering.gap_before_clock(cx, &self.cache, floor)
     }
 
     /// Returns true from a restart until a peer has supplied the missed events.

@@ -126,16 +126,22 @@ impl UserEvents {
         // A user who joins the node to its own address gives up its former members.
         self.is_sole_survivor = progress.has_finished_joining && !self.last_cluster.has_met_peer();
         let has_joined = self.is_sole_survivor || (is_current && progress.has_attempt_ended);
-        // A peer that has restarted too sends its clock before it passes on its stored events.
-        let has_gap = progress.has_peer
-            && self.early.is_waiting()
-            && self
-                .ordering
-                .gap_before_clock(cx, &self.cache, self.floor())
-                .is_some();
-        let gap_timeout = has_gap.then_some(progress.gap_timeout);
+        let gap_wait = self.longest_gap_wait(cx, progress);
         self.early
-            .update_join_progress(now, progress.has_peer, has_joined, gap_timeout);
+            .update_join_progress(now, progress.has_peer, has_joined, gap_wait);
+    }
+
+    /// How long after the first peer's answer the early events may wait for a missing event; `None` if none is missing.
+    fn longest_gap_wait(&self, cx: &Context, progress: JoinProgress) -> Option<Duration> {
+        if !progress.has_peer || !self.early.is_waiting() {
+            None
+        } else if self.gap_before_held_events(cx).is_some() {
+            // An event that arrives within the first timeout is released within the second.
+            Some(progress.gap_timeout.saturating_mul(2))
+        } else {
+            // A peer that has restarted too sends its clock before it passes on its stored events.
+            self.gap_before_clock(cx).map(|_| progress.gap_timeout)
+        }
     }
 
     /// Makes the queued events due, unless the next run can take them over.

@@ -160,6 +160,22 @@ fn a_missed_event_that_no_peer_supplies_delays_a_waiting_event_by_one_timeout() 
     assert_eq!(delivered_names(&world, others[0]), ["missed", "boot"]);
 }
 
+#[test]
+fn a_waiting_event_follows_one_that_is_held_behind_the_same_gap() {
+    let (mut world, others, sender) = stopped_cluster(2);
+    for host in [others[0], sender] {
+        world.set_key(host, Some(key(2)));
+        world.start(host);
+    }
+    send(&mut world, sender, "boot");
+    world.run_for(secs(10));
+    send(&mut world, others[0], "held");
+
+    world.run_for(secs(36));
+    assert_eq!(delivered_names(&world, sender), ["held", "boot"]);
+    assert_eq!(delivered_names(&world, others[0]), ["missed", "held", "boot"]);
+}
+
 /// A member that has joined in the meantime would skip an event with the sender's old Lamport time.
 #[test]
 fn after_60_seconds_the_sender_handles_its_events_and_the_cluster_gets_them_at_the_join() {

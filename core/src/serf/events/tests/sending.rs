@@ -313,3 +313,39 @@ fn a_queued_event_does_not_overtake_one_that_the_catch_up_holds() {
         assert_eq!(node.serf.events_awaiting_join_count(), usize::from(is_one_held));
     }
 }
+
+/// An unreachable second seed keeps the join open, and so its floor tentative.
+#[test]
+fn a_queued_event_does_not_wait_for_events_that_the_join_skips() {
+    let mut node = restarted();
+    node.serf.queue_events_until_joined(true);
+    node.serf.user_event("boot", b"", false).unwrap();
+    let other_cluster = Remote {
+        live: &["x"],
+        clock: 9,
+        ignore_old: true,
+        ..OLD_CLUSTER
+    };
+    other_cluster.merge_into(&mut node);
+
+    for now in [node.now, node.now + Duration::from_secs(1)] {
+        node.serf.send_early_events(now);
+    }
+    assert_eq!(node.serf.events_awaiting_join_count(), 0);
+}
+
+#[test]
+fn gaps_that_keep_opening_delay_a_queued_event_by_at_most_two_timeouts() {
+    let mut node = restarted();
+    node.serf.queue_events_until_joined(true);
+    node.serf.user_event("boot", b"", false).unwrap();
+    OLD_CLUSTER.merge_into(&mut node);
+    let timeout = node.serf.config().profile.gap_timeout(3);
+
+    for (ltime, waiting) in [(6, 1), (8, 1), (10, 0)] {
+        gossip_event(&mut node, ltime, "held");
+        node.serf.send_early_events(node.now);
+        assert_eq!(node.serf.events_awaiting_join_count(), waiting, "{ltime}");
+        node.now = node.now + timeout;
+    }
+}
