@@ -236,9 +236,13 @@ impl Serf {
             has_attempt_ended: self.dialer.has_join_attempt_ended(),
             gap_timeout: self.cx.config.profile.gap_timeout(self.members.len()),
         };
-        self.events.update_join_progress(&self.cx, progress);
-        if self.events_awaiting_join_count() > 0 {
+        let has_queued_events = self.events_awaiting_join_count() > 0;
+        if has_queued_events {
+            // This can reveal a further gap, for which the queued events must wait too.
             self.deliver_events();
+        }
+        self.events.update_join_progress(&self.cx, progress);
+        if has_queued_events {
             self.events.send_early_events(&mut self.cx);
         }
     }

@@ -52,11 +52,6 @@ impl Admission {
         self.floor
     }
 
-    /// The floor once the current join has ended, unless it finds the cluster of the last run.
-    pub fn floor_after_join(&self) -> u64 {
-        self.floor.max(self.tentative_floor)
-    }
-
     pub fn gossip_floor(&self) -> u64 {
         self.gossip_floor
     }

@@ -41,8 +41,7 @@ impl UserEvents {
     }
 
     pub(super) fn gap_before_clock(&self, cx: &Context) -> Option<u64> {
-        let floor = self.admission.floor_after_join();
-        self.ordering.gap_before_clock(cx, &self.cache, floor)
+        self.ordering.gap_before_clock(cx, &self.cache, self.floor())
     }
 
     /// Returns true from a restart until a peer has supplied the missed events.

@@ -2,6 +2,7 @@
 
 use super::catch_up::{OLD_CLUSTER, Remote, gossip_event, restarted};
 use super::*;
+use crate::serf::broadcasts::user_message;
 use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::{MessageSelection, Token};
 use crate::wire::{Message, Scratch, decode_datagram};
@@ -314,9 +315,9 @@ fn a_queued_event_does_not_overtake_one_that_the_catch_up_holds() {
     }
 }
 
-/// An unreachable second seed keeps the join open, and so its floor tentative.
+/// The first seed may be a new member of the node's own cluster, which only a slower seed can show.
 #[test]
-fn a_queued_event_does_not_wait_for_events_that_the_join_skips() {
+fn a_queued_event_waits_for_a_strangers_events_until_the_join_has_skipped_them() {
     let mut node = restarted();
     node.serf.queue_events_until_joined(true);
     node.serf.user_event("boot", b"", false).unwrap();
@@ -331,6 +332,10 @@ fn a_queued_event_does_not_wait_for_events_that_the_join_skips() {
     for now in [node.now, node.now + Duration::from_secs(1)] {
         node.serf.send_early_events(now);
     }
+    assert_eq!(node.serf.events_awaiting_join_count(), 1);
+
+    node.serf.events.end_join(true);
+    node.serf.send_early_events(node.now + Duration::from_secs(1));
     assert_eq!(node.serf.events_awaiting_join_count(), 0);
 }
 
@@ -348,4 +353,22 @@ fn gaps_that_keep_opening_delay_a_queued_event_by_at_most_two_timeouts() {
         assert_eq!(node.serf.events_awaiting_join_count(), waiting, "{ltime}");
         node.now = node.now + timeout;
     }
+}
+
+/// Only the first held event is checked for its predecessor, so the gap shows once the earlier event is delivered.
+#[test]
+fn a_queued_event_waits_for_the_missing_predecessor_of_any_received_event() {
+    let mut node = restarted();
+    node.serf.queue_events_until_joined(true);
+    node.serf.user_event("boot", b"", false).unwrap();
+    OLD_CLUSTER.merge_into(&mut node);
+    node.serf.send_early_events(node.now);
+
+    gossip_event(&mut node, 5, "in order");
+    let mut message = user_message(&user_event(6, "held", b"", false));
+    Previous::naming(5, "missing", b"").add_to(&mut message, 6, usize::MAX);
+    node.serf.user_message(node.now, &message[1..]);
+
+    node.serf.send_early_events(node.now + Duration::from_secs(1));
+    assert_eq!(node.serf.events_awaiting_join_count(), 1);
 }
