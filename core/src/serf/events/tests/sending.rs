@@ -351,7 +351,7 @@ fn gaps_that_keep_opening_delay_a_queued_event_by_at_most_two_timeouts() {
         gossip_event(&mut node, ltime, "held");
         node.serf.send_early_events(node.now);
         assert_eq!(node.serf.events_awaiting_join_count(), waiting, "{ltime}");
-        node.now = node.now + timeout;
+        node.now += timeout;
     }
 }
 
