@@ -373,6 +373,7 @@ mod tests {
         Origin {
             sender,
             sent: Time::ZERO,
+            must_follow_missed_events: false,
         }
     }
 
