@@ -120,9 +120,7 @@ impl DefaultSnapshots {
     /// # Errors
     /// Like [`DefaultSnapshots::find`].
     pub fn find_under_other_name(&self, keys: &Keyring) -> Result<Option<PathBuf>, StoredError> {
-        let mut names = file_names(&self.root);
-        names.retain(|name| !name.starts_with(&self.prefix));
-        let others = names.iter().map(|name| self.root.join(name));
+        let others = snapshots_in(&self.root, |prefix| !prefix.starts_with(&self.prefix));
         newest_for(
             keys,
             others.filter(|path| Binding::read(path).as_ref() == Some(&self.binding)),
@@ -155,7 +153,7 @@ impl DefaultSnapshots {
     }
 
     fn own(&self) -> impl Iterator<Item = PathBuf> {
-        with_prefix(&self.root, &self.prefix)
+        snapshots_in(&self.root, |prefix| prefix == self.prefix)
     }
 
     /// `NAME-ID-KEY`, with a number if that is not free. A directory keeps its name after its first key has been retired.
@@ -177,6 +175,29 @@ impl DefaultSnapshots {
 pub(super) fn siblings(snapshot: &Path, node: &str) -> Vec<PathBuf> {
     let all = with_prefix(parent(snapshot), &name_prefix(node));
     all.filter(|path| path != snapshot).collect()
+}
+
+/// The default snapshots whose `NAME-ID-` is wanted. That leaves out backups such as `NAME-ID-KEY.old`, and the plain file
+/// that an export for Serf leaves: Serf runs without it, so it lacks the events that Serf has handled.
+fn snapshots_in(root: &Path, is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = PathBuf> {
+    with_prefix(root, "")
+        .filter(move |path| split_name(path).is_some_and(|(prefix, _)| is_wanted(prefix)))
+        .filter(|path| path.is_symlink() || !path.is_file())
+}
+
+/// The parts `NAME-ID-` and `KEY` of a default snapshot's name; `None` for any other name.
+fn split_name(path: &Path) -> Option<(&str, &str)> {
+    let name = path.file_name()?.to_str()?;
+    // A longer number is a fingerprint, or the date of a backup.
+    let is_number = |part: &str| part.len() <= 3 && part.parse::<u16>().is_ok();
+    let name = match name.rsplit_once('-') {
+        Some((rest, last)) if is_number(last) => rest,
+        _ => name,
+    };
+
+    let (prefix, key) = name.split_at(name.rfind('-')? + 1);
+    let is_fingerprint = key.len() == 8 && key.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_fingerprint.then_some((prefix, key))
 }
 
 fn with_prefix(root: &Path, prefix: &str) -> impl Iterator<Item = PathBuf> + use<> {
@@ -225,13 +246,7 @@ fn newest_for(keys: &Keyring, paths: impl Iterator<Item = PathBuf>) -> Result<Op
 }
 
 fn has_first_key(path: &Path, keys: &Keyring) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    keys.keys()
-        .any(|key| has_key_in_name(&name, &key.fingerprint().to_string()))
-}
-
-fn has_key_in_name(name: &str, fingerprint: &str) -> bool {
-    name.rsplit('-').take(2).any(|part| part == fingerprint)
+    split_name(path).is_some_and(|(_, first)| keys.keys().any(|key| key.fingerprint().to_string() == first))
 }
 
 #[cfg(test)]

@@ -52,6 +52,22 @@ a_seed_keeps_its_cluster_and_its_dependent_units() {
     done
 }
 
+a_second_migration_repeats_no_event_that_serf_has_handled() {
+    handle() {
+        ssh gamma serf event -coalesce=false deploy "$1"
+        eventually "grep -x $1 /var/lib/serf/deployed"
+    }
+
+    echo '{"event_handlers": ["user:deploy=cat >>/var/lib/serf/deployed"]}' >/etc/serf/handlers.json
+    rejoins replace-binary fyrd
+    handle v1
+    rejoins restore-binary go
+    handle v2
+    rejoins replace-binary fyrd
+    handle v3
+    [ "$(xargs </var/lib/serf/deployed)" = 'v1 v2 v3' ]
+}
+
 a_rollback_waits_for_the_dependent_units() {
     is_refused 'disabled: app.service' restore-service
     unit app Requires=serf.service

@@ -148,6 +148,19 @@ fn a_migrated_seed_keeps_its_cluster_and_its_dependent_units() {
 
 #[test]
 #[ignore = "root"]
+fn a_host_with_the_default_snapshot_repeats_no_event_after_a_rollback_to_serf() {
+    let hosts = serf_hosts(
+        r#"echo "{\"encrypt_key\": \"$KEY\"}" >/etc/serf/agent.json
+        systemctl enable --now serf"#,
+    );
+    run_shell_test(
+        &hosts,
+        "a_second_migration_repeats_no_event_that_serf_has_handled",
+    );
+}
+
+#[test]
+#[ignore = "root"]
 fn migrate_serf_succeeds_only_when_the_host_has_rejoined() {
     let hosts = serf_hosts("systemctl enable --now serf");
     run_shell_test(&hosts, "run_serf_as_nobody_with_state_files");

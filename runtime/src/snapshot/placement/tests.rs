@@ -121,6 +121,76 @@ fn the_directory_of_a_failed_start_counts_for_nothing() {
     assert_eq!(snapshots.create(&ring(1)).unwrap(), path);
 }
 
+#[test]
+fn a_snapshot_that_was_moved_aside_is_not_used() {
+    for suffix in [
+        ".old",
+        "-old",
+        "2",
+        "-2027",
+        "-2.bak",
+        "-",
+        "-original",
+        ".fyrd-exported",
+    ] {
+        let state = tempfile::tempdir().unwrap();
+        let snapshots = agent(state.path(), "a", "10.0.0.1:7946", "");
+        let path = run(&snapshots, &[1, 2]);
+        fs::rename(&path, format!("{}{suffix}", path.display())).unwrap();
+
+        assert_eq!(snapshots.find_any(), None, "{suffix}");
+        for node in ["a", "b"] {
+            let snapshots = agent(state.path(), node, "10.0.0.1:7946", "");
+            assert_eq!(snapshots.find(&ring(1)).unwrap(), None, "{node} {suffix}");
+            let renamed = snapshots.find_under_other_name(&ring(1)).unwrap();
+            assert_eq!(renamed, None, "{node} {suffix}");
+        }
+    }
+}
+
+/// A date has the form of a fingerprint.
+#[test]
+fn a_backup_with_a_date_is_not_used() {
+    let state = tempfile::tempdir().unwrap();
+    let snapshots = agent(state.path(), "a", "10.0.0.1:7946", "");
+    let path = run(&snapshots, &[1]);
+    fs::rename(&path, format!("{}-20270106", path.display())).unwrap();
+
+    assert_eq!(snapshots.find(&ring(1)).unwrap(), None);
+    assert_eq!(snapshots.find_under_other_name(&ring(1)).unwrap(), None);
+}
+
+/// Serf has run without that file, so it does not tell which events the host has handled.
+#[test]
+fn a_snapshot_that_was_exported_for_serf_is_not_used_or_overwritten() {
+    let state = tempfile::tempdir().unwrap();
+    let snapshots = agent(state.path(), "a", "10.0.0.1:7946", "");
+    let exported = run(&snapshots, &[1]);
+    crate::snapshot::replace_with_text(&exported, "event-clock: 1\n").unwrap();
+
+    assert_eq!(snapshots.find(&ring(1)).unwrap(), None);
+    assert_eq!(snapshots.find_created_with(&ring(1)), None);
+    assert_eq!(snapshots.find_under_other_name(&ring(1)).unwrap(), None);
+    let new = run(&snapshots, &[1]);
+    assert_ne!(new, exported);
+    assert_eq!(snapshots.find(&ring(1)).unwrap(), Some(new));
+}
+
+/// Serf has used the file behind the link, which is the configured snapshot.
+#[cfg(unix)]
+#[test]
+fn the_link_to_a_moved_snapshot_is_followed_after_an_export_for_serf() {
+    let state = tempfile::tempdir().unwrap();
+    let snapshots = agent(state.path(), "a", "10.0.0.1:7946", "");
+    let link = run(&snapshots, &[1]);
+    let moved = state.path().join("moved");
+    fs::rename(&link, &moved).unwrap();
+    std::os::unix::fs::symlink(&moved, &link).unwrap();
+    crate::snapshot::replace_with_text(&moved, "event-clock: 1\n").unwrap();
+
+    assert_eq!(snapshots.find(&ring(1)).unwrap(), Some(link));
+}
+
 /// If the name changed, an upgraded agent would lose its snapshot and its key.
 #[test]
 fn the_name_of_a_directory_matches_released_versions() {
