@@ -14,6 +14,9 @@ serf_has() {
     systemctl daemon-reload
 }
 
+# from-serf does not run the unit's program, so any other binary can stand in for the real Serf.
+unit_runs_serf() { ln -sf true /usr/bin/serf; }
+
 files() { find /etc/fyrd /var/lib/fyrd -mindepth 1 \( -type f -exec sha256sum {} + -o -print \) | sort; }
 primary() { fyrd info | grep primary_key; }
 says() { grep -qF -e "$1" /tmp/said; }
@@ -75,9 +78,22 @@ a_rotated_key_and_the_drain_are_kept_and_a_later_run_is_refused() {
     is_refused 'already migrated'
 }
 
+a_default_snapshot_must_be_moved_first_and_its_rotated_key_is_kept() {
+    serf_has "\"encrypt_key\": \"$KEY\""
+    systemctl start serf
+    fyrd keys rotate
+    key=$(primary)
+    is_refused 'default snapshot'
+    echo '{"snapshot_path": "/var/lib/serf/snapshot"}' >/etc/serf/snapshot.json
+    is_refused 'default snapshot'
+    systemctl restart serf
+    migrate
+    [ "$(primary)" = "$key" ]
+}
+
 the_host_key_and_tags_are_kept() {
     echo "[\"$KEY\"]" >/var/lib/serf/ring
-    serf_has '"keyring_file": "/var/lib/serf/ring"' '-tags-file tags'
+    serf_has '"keyring_file": "/var/lib/serf/ring"' '-tags-file tags -snapshot='
     systemctl start serf
     fyrd tags -set role=db
     identity=$(fyrd keys hosts | grep 'this host')
@@ -88,6 +104,7 @@ the_host_key_and_tags_are_kept() {
 
 # shellcheck disable=SC2016
 flags_are_kept_and_beat_every_file() {
+    unit_runs_serf
     echo '{"tags": {"a": "file"}, "Node_Name": "file"}' >/etc/serf/zzz.json
     serf_has '"node_name": "other", "tags": {"a": "first", "z": "first"}' "-role \"\" -rejoin --node %H-db -encrypt=$KEY \
         -tag a=b -tag=c=d;e -retry-max 3 -event-handler 'member-join=echo \"a  b\" \$SERF_EVENT >/run/fyrd/heard'"
@@ -168,6 +185,7 @@ other_supervisors_are_sent_to_the_manual() {
 }
 
 a_key_file_of_root_is_kept() {
+    unit_runs_serf
     (umask 077; echo "$KEY" >/etc/serf/key)
     serf_has '"encrypt_key_file": "/etc/serf/key"'
     migrate
@@ -176,6 +194,7 @@ a_key_file_of_root_is_kept() {
 
 # shellcheck disable=SC2016
 what_cannot_be_carried_over_changes_nothing() {
+    unit_runs_serf
     serf_has '"nonsense": 1'
     is_refused nonsense
     serf_has '"keyring_file": "/missing"'
@@ -263,6 +282,7 @@ programs_that_the_service_cannot_run_are_named() {
 }
 
 another_unit_must_be_named() {
+    unit_runs_serf
     serf_has '' "-encrypt=$KEY"
     mv /etc/systemd/system/serf.service /etc/systemd/system/serf-agent.service
     systemctl daemon-reload
@@ -293,6 +313,7 @@ a_directory_alone_must_have_a_key() {
 }
 
 own_files_stay_and_no_handler_runs_twice() {
+    unit_runs_serf
     serf_has "\"encrypt_key\": \"$KEY\", \"event_handlers\": [\"user:old=true\"]"
     cp /etc/serf/agent.json /etc/fyrd/own.json
     is_refused "would not use Serf's keys"
@@ -310,6 +331,7 @@ own_files_stay_and_no_handler_runs_twice() {
 }
 
 a_failed_rename_is_undone() {
+    unit_runs_serf
     serf_has '' "-encrypt=$KEY"
     # A keyring with the same content gets no backup, and must survive too.
     from_serf 0
@@ -328,14 +350,15 @@ an_upgrade_names_the_unit_to_restart() {
     says 'systemctl restart serf.service'
 }
 
-ln -sf fyrd /usr/bin/serf
 [ -e /tmp/agent.json ] || cp /etc/fyrd/agent.json /tmp
 # The cases are the functions whose names have at least four words.
 # shellcheck disable=SC2046
 [ $# != 0 ] || set -- $(compgen -A function | grep '_.*_.*_')
 for case in "$@"; do
     systemctl stop fyrd serf || true
+    rm -rf /root/.local/state/fyrd
     rm -rf /etc/serf /var/lib/serf /etc/fyrd/* /var/lib/fyrd/* /etc/systemd/system/{serf*,fyrd.service.d}
+    ln -sf fyrd /usr/bin/serf
     systemctl daemon-reload
     mkdir /etc/serf /var/lib/serf
     install -g fyrd -m 640 /usr/share/fyrd/00-rpc.json /tmp/agent.json /etc/fyrd

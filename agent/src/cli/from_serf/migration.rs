@@ -23,6 +23,7 @@ use crate::cli::Terminal;
 use crate::daemon::config::options::Options;
 use crate::daemon::keyring_at_next_start;
 use fyrd_runtime::problem::Problem;
+use fyrd_runtime::snapshot;
 
 const ETC: &str = "/etc/fyrd";
 const STATE: &str = "/var/lib/fyrd";
@@ -46,6 +47,7 @@ pub fn migrate(
         .ok()
         .flatten()
         .ok_or("there is no user fyrd; install the package first")?;
+    refuse_default_snapshot(&source)?;
     check_state(&source, &service, is_check)?;
 
     let signals = defer_signals().map_err(|error| format!("cannot block signals: {error}"))?;
@@ -104,6 +106,26 @@ fn check_embedded_settings(terminal: &mut Terminal<'_>, options: &Options) -> Re
         if let Some(warning) = warning {
             terminal.help(&format!("{warning}\n"));
         }
+    }
+    Ok(())
+}
+
+/// Fails if the unit already runs Fyrd, and keeps its state in the default snapshot. Only that agent knows where it is.
+fn refuse_default_snapshot(source: &Source) -> Result<(), Problem> {
+    let options = &source.options;
+    let Some(Unit { name, .. }) = source.unit.as_ref().filter(|unit| unit.runs_fyrd()) else {
+        return Ok(());
+    };
+
+    // A configured path stays vacant until the agent restarts.
+    let has_configured_snapshot =
+        !options.snapshot_path.is_empty() && !snapshot::is_vacant(Path::new(&options.snapshot_path));
+    if options.has_key() && options.wants_snapshot() && !has_configured_snapshot {
+        return Err(format!(
+            "{name} runs Fyrd with the default snapshot, which can hold the only copy of the current key; set \
+             snapshot_path to a path that the unit can write, restart it to move the snapshot there, and run this again"
+        )
+        .into());
     }
     Ok(())
 }

@@ -60,6 +60,11 @@ impl Unit {
         self.property("ExecStart")[0][0].as_str().unwrap_or_default()
     }
 
+    /// True if the unit's program is Fyrd, or a link to it, as after `migrate-serf replace-binary`.
+    pub fn runs_fyrd(&self) -> bool {
+        fs::canonicalize(self.program()).is_ok_and(|path| path.ends_with("fyrd"))
+    }
+
     /// True if the unit starts a script or a supervisor, which hides the agent's flags.
     pub fn has_wrapper(&self) -> bool {
         let mut start = [0; 2];
