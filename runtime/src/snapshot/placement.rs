@@ -182,14 +182,14 @@ pub(super) fn siblings(snapshot: &Path, node: &str) -> Vec<PathBuf> {
 fn snapshots_in(root: &Path, is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = PathBuf> {
     with_prefix(root, "")
         .filter(move |path| split_name(path).is_some_and(|(prefix, _)| is_wanted(prefix)))
-        .filter(|path| path.is_symlink() || !path.is_file())
+        .filter(|path| !path.is_file())
 }
 
 /// The parts `NAME-ID-` and `KEY` of a default snapshot's name; `None` for any other name.
 fn split_name(path: &Path) -> Option<(&str, &str)> {
     let name = path.file_name()?.to_str()?;
-    // A longer number is a fingerprint, or the date of a backup.
-    let is_number = |part: &str| part.len() <= 3 && part.parse::<u16>().is_ok();
+    // Any other number is a fingerprint, or belongs to a backup.
+    let is_number = |part: &str| !part.starts_with('0') && matches!(part.parse::<u16>(), Ok(2..1000));
     let name = match name.rsplit_once('-') {
         Some((rest, last)) if is_number(last) => rest,
         _ => name,

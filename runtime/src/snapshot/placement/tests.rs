@@ -127,6 +127,8 @@ fn a_snapshot_that_was_moved_aside_is_not_used() {
         ".old",
         "-old",
         "2",
+        "-1",
+        "-02",
         "-2027",
         "-2.bak",
         "-",
@@ -176,10 +178,10 @@ fn a_snapshot_that_was_exported_for_serf_is_not_used_or_overwritten() {
     assert_eq!(snapshots.find(&ring(1)).unwrap(), Some(new));
 }
 
-/// Serf has used the file behind the link, which is the configured snapshot.
+/// Without the setting, Serf has run without that file too.
 #[cfg(unix)]
 #[test]
-fn the_link_to_a_moved_snapshot_is_followed_after_an_export_for_serf() {
+fn the_link_to_a_moved_snapshot_is_not_followed_after_an_export_for_serf() {
     let state = tempfile::tempdir().unwrap();
     let snapshots = agent(state.path(), "a", "10.0.0.1:7946", "");
     let link = run(&snapshots, &[1]);
@@ -188,7 +190,8 @@ fn the_link_to_a_moved_snapshot_is_followed_after_an_export_for_serf() {
     std::os::unix::fs::symlink(&moved, &link).unwrap();
     crate::snapshot::replace_with_text(&moved, "event-clock: 1\n").unwrap();
 
-    assert_eq!(snapshots.find(&ring(1)).unwrap(), Some(link));
+    assert_eq!(snapshots.find(&ring(1)).unwrap(), None);
+    assert_eq!(snapshots.find_broken_link(), None);
 }
 
 /// If the name changed, an upgraded agent would lose its snapshot and its key.
