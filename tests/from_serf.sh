@@ -91,6 +91,14 @@ a_default_snapshot_must_be_moved_first_and_its_rotated_key_is_kept() {
     [ "$(primary)" = "$key" ]
 }
 
+fyrd_is_recognised_as_a_copy_and_without_a_directory() {
+    serf_has "\"encrypt_key\": \"$KEY\"" '' ExecStart= 'ExecStart=serf agent -config-dir=/etc/serf'
+    is_refused 'default snapshot'
+    serf_has "\"encrypt_key\": \"$KEY\""
+    cp --remove-destination /usr/bin/fyrd /usr/bin/serf
+    is_refused 'default snapshot'
+}
+
 the_host_key_and_tags_are_kept() {
     echo "[\"$KEY\"]" >/var/lib/serf/ring
     serf_has '"keyring_file": "/var/lib/serf/ring"' '-tags-file tags -snapshot='
@@ -219,6 +227,9 @@ what_cannot_be_carried_over_changes_nothing() {
     printf '#!/bin/sh\nexec serf "$@" -encrypt=%s\n' "$KEY" | install /dev/stdin /opt/wrapper
     serf_has '' '' ExecStart= 'ExecStart=/opt/wrapper agent -config-dir=/etc/serf'
     is_refused wrapper
+    install /opt/wrapper /usr/local/bin/wrapper
+    serf_has '' '' ExecStart= 'ExecStart=wrapper agent -config-dir=/etc/serf'
+    is_refused 'wrapper command'
     serf_has '"event_handlers": ["/missing"]'
     is_refused 'nothing was changed'
     from_serf 2 -nosuch

@@ -18,7 +18,7 @@ use super::changes::{self, Migration};
 use super::config_files::{self, ConfigFiles, PATHS_FILE};
 use super::source::{CommandLine, Source};
 use super::staging::{self, Staging, error_at};
-use super::unit::Unit;
+use super::unit::{SEARCH_PATH, Unit};
 use crate::cli::Terminal;
 use crate::daemon::config::options::Options;
 use crate::daemon::keyring_at_next_start;
@@ -122,8 +122,9 @@ fn refuse_default_snapshot(source: &Source) -> Result<(), Problem> {
         !options.snapshot_path.is_empty() && !snapshot::is_vacant(Path::new(&options.snapshot_path));
     if options.has_key() && options.wants_snapshot() && !has_configured_snapshot {
         return Err(format!(
-            "{name} runs Fyrd with the default snapshot, which can hold the only copy of the current key; set \
-             snapshot_path to a path that the unit can write, restart it to move the snapshot there, and run this again"
+            "{name} runs Fyrd, and may keep its state in the default snapshot, which this command cannot copy; set \
+             snapshot_path to a new name in an existing directory that the unit can write, restart the unit to move \
+             the state there, and run this again"
         )
         .into());
     }
@@ -339,10 +340,7 @@ fn validate(
         .arg("validate")
         .args(paths.map(|(flag, path)| format!("-{flag}={path}")))
         .env_clear()
-        .env(
-            "PATH",
-            "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-        )
+        .env("PATH", SEARCH_PATH)
         .envs(service.variables())
         .current_dir(service.working_directory())
         .uid(user.uid.as_raw())

@@ -20,6 +20,9 @@ use fyrd_runtime::problem::Problem;
 pub const OTHER_SUPERVISORS: &str =
     "If Serf runs under SysV init, supervisord or in a container, see moving-from-serf.md#without-systemd";
 
+/// The `PATH` of a service that sets none.
+pub const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
 /// A service, as systemd has loaded it.
 pub struct Unit {
     pub name: String,
@@ -60,16 +63,31 @@ impl Unit {
         self.property("ExecStart")[0][0].as_str().unwrap_or_default()
     }
 
-    /// True if the unit's program is Fyrd, or a link to it, as after `migrate-serf replace-binary`.
+    /// Opens the program. systemd looks for one without a directory in [`SEARCH_PATH`].
+    fn open_program(&self) -> Option<fs::File> {
+        let candidates = SEARCH_PATH
+            .split(':')
+            .map(|directory| Path::new(directory).join(self.program()));
+        candidates.flat_map(fs::File::open).next()
+    }
+
+    /// True if the program is Fyrd, under whatever name. It is read, not run, because it may belong to another user than root.
     pub fn runs_fyrd(&self) -> bool {
-        fs::canonicalize(self.program()).is_ok_and(|path| path.ends_with("fyrd"))
+        let own_variable = regex::bytes::Regex::new("FYRD_RPC_ADDR").expect("a constant pattern");
+        let mut binary = Vec::new();
+        let is_read = self
+            .open_program()
+            .is_some_and(|mut file| file.read_to_end(&mut binary).is_ok());
+        is_read && own_variable.is_match(&binary)
     }
 
     /// True if the unit starts a script or a supervisor, which hides the agent's flags.
     pub fn has_wrapper(&self) -> bool {
         let mut start = [0; 2];
-        let read = fs::File::open(self.program()).and_then(|mut file| file.read_exact(&mut start));
-        self.property("ExecStart")[0][1][1] != "agent" || read.is_ok() && start == *b"#!"
+        let is_read = self
+            .open_program()
+            .is_some_and(|mut file| file.read_exact(&mut start).is_ok());
+        self.property("ExecStart")[0][1][1] != "agent" || is_read && start == *b"#!"
     }
 
     /// The loaded units that start or require this one, even after `systemctl disable` has removed its links.
