@@ -23,10 +23,23 @@ pub(crate) fn socket_path(options: &Options) -> Option<String> {
 /// default address.
 pub(crate) fn export_address(options: &Options) {
     let is_system_socket = |path: String| [ADMIN_SOCKET, SYSTEM_ADMIN_SOCKET].contains(&&*path);
-    let is_found = options.rpc_addr == DEFAULT_ADDRESS || socket_path(options).is_some_and(is_system_socket);
+    let is_found =
+        covers_default_address(&options.rpc_addr) || socket_path(options).is_some_and(is_system_socket);
     if !is_found {
         environment::export_rpc_address(&options.rpc_addr);
     }
+}
+
+/// True if a listener at this address accepts connections to the default one. On Windows, only commands without an
+/// address use the service's token.
+fn covers_default_address(rpc_addr: &str) -> bool {
+    let (Ok(listener), Ok(default)) = (
+        address::parse(rpc_addr, None),
+        address::parse(DEFAULT_ADDRESS, None),
+    ) else {
+        return false;
+    };
+    listener == default || listener.ip().is_unspecified() && listener.port() == default.port()
 }
 
 /// Creates an RPC token for event handlers. They cannot always use the admin socket, because they may run
@@ -142,6 +155,22 @@ mod tests {
         assert_eq!(socket("127.0.0.1:7373", "unix:/a"), Some("/a".to_owned()));
         assert_eq!(socket("unix:/a", "/a"), None);
         assert_eq!(socket("unix:/a", "/b"), Some("/b".to_owned()));
+    }
+
+    #[test]
+    fn a_listener_at_all_addresses_covers_the_default_one_if_it_has_its_port() {
+        for covering in ["127.0.0.1:7373", "0.0.0.0:7373", ":7373"] {
+            assert!(covers_default_address(covering), "{covering}");
+        }
+        for other in [
+            "127.0.0.1:7374",
+            "0.0.0.0:7374",
+            "127.0.0.2:7373",
+            "[::1]:7373",
+            "unix:/a",
+        ] {
+            assert!(!covers_default_address(other), "{other}");
+        }
     }
 
     #[test]
