@@ -122,9 +122,9 @@ fn refuse_default_snapshot(source: &Source) -> Result<(), Problem> {
         !options.snapshot_path.is_empty() && !snapshot::is_vacant(Path::new(&options.snapshot_path));
     if options.has_key() && options.wants_snapshot() && !has_configured_snapshot {
         return Err(format!(
-            "{name} runs Fyrd, and may keep its state in the default snapshot, which this command cannot copy; set \
-             snapshot_path to a new name in an existing directory that the unit can write, restart the unit to move \
-             the state there, and run this again"
+            "{name} runs Fyrd, and may keep its state in the default snapshot, which this command cannot copy. Fix any \
+             restart_warning in 'fyrd info', set snapshot_path to a new name in an existing directory that the unit can \
+             write, restart the unit to move the state there, and run this again"
         )
         .into());
     }
