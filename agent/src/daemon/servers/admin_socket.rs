@@ -22,16 +22,25 @@ pub(crate) fn socket_path(options: &Options) -> Option<String> {
 /// Gives scripts the RPC address, unless commands find this agent by themselves: at the system's admin socket, or at the
 /// default address.
 pub(crate) fn export_address(options: &Options) {
-    let is_system_socket = |path: String| [ADMIN_SOCKET, SYSTEM_ADMIN_SOCKET].contains(&&*path);
-    let is_found =
-        covers_default_address(&options.rpc_addr) || socket_path(options).is_some_and(is_system_socket);
-    if !is_found {
-        environment::export_rpc_address(&options.rpc_addr);
+    if let Some(address) = address_for_scripts(options) {
+        environment::export_rpc_address(address);
     }
 }
 
-/// True if a listener at this address accepts connections to the default one. On Windows, only commands without an
-/// address use the service's token.
+fn address_for_scripts(options: &Options) -> Option<&str> {
+    let is_system_socket = |path: String| [ADMIN_SOCKET, SYSTEM_ADMIN_SOCKET].contains(&&*path);
+    if options.rpc_addr == DEFAULT_ADDRESS || socket_path(options).is_some_and(is_system_socket) {
+        None
+    } else if covers_default_address(&options.rpc_addr) {
+        // Without an address, a command on Unix tries the socket first, which may be another agent's. On Windows, only
+        // such a command uses the service's token.
+        cfg!(unix).then_some(DEFAULT_ADDRESS)
+    } else {
+        Some(&options.rpc_addr)
+    }
+}
+
+/// True if a listener at this address accepts connections to the default one.
 fn covers_default_address(rpc_addr: &str) -> bool {
     let (Ok(listener), Ok(default)) = (
         address::parse(rpc_addr, None),
@@ -158,9 +167,19 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_at_all_addresses_covers_the_default_one_if_it_has_its_port() {
-        for covering in ["127.0.0.1:7373", "0.0.0.0:7373", ":7373"] {
-            assert!(covers_default_address(covering), "{covering}");
+    fn scripts_get_the_default_address_for_a_listener_that_covers_it_but_not_on_windows() {
+        let exported = |rpc_addr: &str| {
+            let options = Options {
+                rpc_addr: rpc_addr.to_owned(),
+                ..Options::default()
+            };
+            address_for_scripts(&options).map(str::to_owned)
+        };
+
+        assert_eq!(exported("127.0.0.1:7373"), None);
+        for covering in ["0.0.0.0:7373", ":7373", "[::]:7373"] {
+            let expected = cfg!(unix).then_some("127.0.0.1:7373");
+            assert_eq!(exported(covering).as_deref(), expected, "{covering}");
         }
         for other in [
             "127.0.0.1:7374",
@@ -169,7 +188,7 @@ mod tests {
             "[::1]:7373",
             "unix:/a",
         ] {
-            assert!(!covers_default_address(other), "{other}");
+            assert_eq!(exported(other).as_deref(), Some(other));
         }
     }
 
