@@ -132,7 +132,8 @@ impl DefaultSnapshots {
     /// # Errors
     /// If it cannot be created.
     pub fn create(&self, keys: &Keyring) -> Result<PathBuf, OpenError> {
-        let path = self.first_path(keys, |path| !is_used(path));
+        // On Windows, the file that an export has left looks like an unused directory.
+        let path = self.first_path(keys, |path| !path.is_file() && !is_used(path));
         let new = path.clone();
         as_owner_of(files::nearest_existing(&path), move || {
             files::make_directories(&new).map_err(OpenError::io("mkdir", &new))
