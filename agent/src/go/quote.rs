@@ -1,6 +1,9 @@
 //! Go's notations for values: `%q` and `%#v`.
 
 use std::fmt::Write;
+use std::sync::LazyLock;
+
+use regex::Regex;
 
 /// A string in double quotes, escaped like Go's `strconv.Quote`.
 pub fn quote(text: &str) -> String {
@@ -48,11 +51,16 @@ pub(super) fn push_escape(quoted: &mut String, code: u32) {
     };
 }
 
-/// True if Go prints this character as it is. Rust's Debug escapes the same characters, except combining marks that
-/// follow a letter.
+/// True if Go prints this character as it is: a letter, a mark, a number, punctuation, a symbol or the ASCII space.
 fn is_printable(character: char) -> bool {
-    let after_a_letter: String = ['a', character].iter().collect();
-    matches!(character, '\'') || after_a_letter.escape_debug().nth(1) == Some(character)
+    static PRINTABLE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"[\pL\pM\pN\pP\pS]").expect("a constant pattern"));
+
+    // Most runs never need to compile the pattern.
+    if character.is_ascii() {
+        return !character.is_ascii_control();
+    }
+    PRINTABLE.is_match(character.encode_utf8(&mut [0; 4]))
 }
 
 #[cfg(test)]
