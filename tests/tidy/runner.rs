@@ -404,10 +404,9 @@ fn other_unix_recompiles_only_edited_files() {
 fn other_unix_reuses_compiled_dependencies_but_no_crate_of_the_workspace() {
     let sandbox = other_unix_sandbox();
     for file in [
-        ".fingerprint/fyrd-1/a",
-        "build/libc-1/a",
-        "deps/libfyrd-1.rlib",
-        "deps/librand-1.rlib",
+        "build/fyrd-core/1/fingerprint/a",
+        "build/rand/1/fingerprint/a",
+        "build/rand/1/out/librand-1.rlib",
     ] {
         sandbox.write(&format!("target/debug/{file}"), "");
     }
@@ -418,7 +417,10 @@ fn other_unix_reuses_compiled_dependencies_but_no_crate_of_the_workspace() {
 
     let (said, _) = sandbox.run_script("tests/other_unix.sh", "--no-run");
 
-    assert_eq!(said, "debug/build/libc-1/a\ndebug/deps/librand-1.rlib\n");
+    assert_eq!(
+        said,
+        "debug/build/rand/1/fingerprint/a\ndebug/build/rand/1/out/librand-1.rlib\n"
+    );
 }
 
 /// A sandbox for `.ci/run`, without namespaces. Its cargo runs this script for the IPv6 tests.
