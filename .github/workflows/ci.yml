@@ -18,7 +18,7 @@ jobs:
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
       - uses: actions/checkout@v5
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
         with:
           components: rustfmt, clippy
       - uses: Swatinem/rust-cache@v2
@@ -41,7 +41,7 @@ jobs:
         with:
           # The upgrade test compiles the last release.
           fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
       - uses: Swatinem/rust-cache@v2
       # The checkout belongs to another user than the container's, and the tests ask git for files and commits.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -59,7 +59,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
       - uses: Swatinem/rust-cache@v2
       # The checkout belongs to another user than the container's, and the tests ask git for files and commits.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -75,7 +75,7 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
       - uses: Swatinem/rust-cache@v2
       - run: tests/run systems
 
@@ -88,7 +88,7 @@ jobs:
         shell: bash
     steps:
       - uses: actions/checkout@v5
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
       - uses: Swatinem/rust-cache@v2
       - run: cargo build --locked
       - name: Start an agent, list its members, and let it leave
@@ -111,7 +111,7 @@ jobs:
           apt-get update && apt-get install -y --no-install-recommends binutils ca-certificates curl gcc
           gcc-mingw-w64-x86-64-win32 git libc6-dev zip
       - uses: actions/checkout@v5
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
         with:
           targets: x86_64-pc-windows-gnu
       - uses: Swatinem/rust-cache@v2
@@ -148,7 +148,7 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
       - uses: Swatinem/rust-cache@v2
       - run: cargo install --locked --debug --path .
       - name: Install the agent as the manual says
@@ -173,7 +173,7 @@ jobs:
     timeout-minutes: 15
     steps:
       - uses: actions/checkout@v5
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
       - uses: Swatinem/rust-cache@v2
       - run: cargo install mdbook --locked --version 0.5.2
       - run: mdbook build

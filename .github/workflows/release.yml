@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
       # The checkout belongs to another user than the container's, and the tests ask git for files and commits.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # Compiling it would take longer than the tests.
@@ -42,7 +42,7 @@ jobs:
           gcc-aarch64-linux-gnu gcc-arm-linux-gnueabihf gcc-mingw-w64-x86-64-win32 git libc6-dev libc6-dev-arm64-cross
           libc6-dev-armhf-cross rpm zip
       - uses: actions/checkout@v5
-      - uses: dtolnay/rust-toolchain@1.95
+      - uses: dtolnay/rust-toolchain@1.100
         with:
           targets: aarch64-unknown-linux-gnu, armv7-unknown-linux-gnueabihf, x86_64-unknown-linux-musl, x86_64-pc-windows-gnu
       - name: Check that the tag is the version

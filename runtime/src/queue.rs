@@ -107,7 +107,7 @@ impl<T> Sender<T> {
         let shared = &*self.shared;
         let weight = (shared.weigh)(&item);
         let fits = |waiting: usize| waiting.checked_add(weight).filter(|sum| *sum <= shared.capacity);
-        if shared.waiting.fetch_update(Relaxed, Relaxed, fits).is_err() {
+        if shared.waiting.try_update(Relaxed, Relaxed, fits).is_err() {
             shared.lost.fetch_add(1, Relaxed);
             return Offered::Lost;
         }

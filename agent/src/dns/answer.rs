@@ -5,9 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use simple_dns::rdata::{NS, OPT, PTR, RData, SOA, SRV};
-use simple_dns::{
-    CLASS, Label, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
-};
+use simple_dns::{CLASS, Label, Name, Packet, PacketFlag, QCLASS, QTYPE, RCODE, ResourceRecord, TYPE};
 
 use super::names::{self, Resolution, Service, find};
 use super::reverse;
@@ -58,9 +56,7 @@ pub fn answer(
     }
 
     let mut parsable = packet.to_vec();
-    let query = extract_query_type(&mut parsable);
-    let read = query.and_then(|(kind, end)| Some((kind, end, Packet::parse(&parsable).ok()?)));
-    let Some((kind, end, query)) = read else {
+    let Some(query) = parse_query(&mut parsable) else {
         let is_question = opcode(header[2]) == 0;
         let code = if is_question {
             RCODE::FormatError
@@ -76,13 +72,7 @@ pub fn answer(
         limit: usize::from(u16::MAX),
         options: query.opt().map(|_| options(0)),
     };
-    let name = question.qname.clone();
-    reply.packet.questions.push(Question::new(
-        name,
-        kind,
-        question.qclass,
-        question.unicast_response,
-    ));
+    reply.packet.questions.push(question.clone());
     if query.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.packet.set_flags(PacketFlag::RECURSION_DESIRED);
     }
@@ -93,10 +83,11 @@ pub fn answer(
         reply.limit = usize::from(accepted.clamp(NON_EDNS_DATAGRAM_MAX, DNS_DATAGRAM_MAX));
     }
 
-    if edns_version(packet, end).is_some_and(|version| version > 0) {
+    if query.opt().is_some_and(|opt| opt.version > 0) {
         reply.options = Some(options(BAD_VERSION));
         return reply.bytes();
     }
+    let kind = question.qtype;
     let is_transfer = matches!(kind, QTYPE::AXFR | QTYPE::IXFR);
     let (QCLASS::CLASS(CLASS::IN) | QCLASS::ANY, false) = (question.qclass, is_transfer) else {
         return reply.fail(RCODE::Refused);
@@ -137,52 +128,18 @@ pub fn answer(
     reply.fill(&found)
 }
 
-/// Returns the record type that a question asks for, and the offset at which the question ends.
-///
-/// This function overwrites the type in the packet with A, because the library rejects types that it does not know. For
-/// the same reason, it clears the reserved header bit.
-///
-/// Packets with record counts that no query has are rejected before the library allocates memory for those records.
-fn extract_query_type(packet: &mut [u8]) -> Option<(QTYPE, usize)> {
-    let (header, rest) = packet.split_first_chunk_mut::<HEADER_LEN>()?;
-    let [_, _, high, low, 0, 1, 0, 0, 0, 0, 0, additional] = header else {
+/// Parses a standard query with one question. Record counts that no query has are rejected before the library allocates
+/// memory for those records.
+fn parse_query(packet: &mut [u8]) -> Option<Packet<'_>> {
+    let [_, _, high, low, 0, 1, 0, 0, 0, 0, 0, additional] = packet.first_chunk_mut::<HEADER_LEN>()? else {
         return None;
     };
     if opcode(*high) != 0 || *additional > DNS_RECORDS_MAX {
         return None;
     }
+    // The library rejects the reserved bit.
     *low &= !0x40;
-
-    let mut at = 0;
-    while let length @ 1.. = *rest.get(at)? {
-        // A pointer in the first name could only lead into the header.
-        if length & 0xc0 != 0 {
-            return None;
-        }
-        at += 1 + usize::from(length);
-    }
-
-    let place: &mut [u8; 2] = rest.get_mut(at + 1..at + 3)?.try_into().ok()?;
-    let number = u16::from_be_bytes(std::mem::replace(place, u16::from(TYPE::A).to_be_bytes()));
-    let kind = QTYPE::try_from(number).unwrap_or(QTYPE::TYPE(TYPE::Unknown(number)));
-    Some((kind, HEADER_LEN + at + 5))
-}
-
-/// The EDNS version in the records after a question, which begin at `at`. The library reads the version from
-/// the wrong byte, which holds the DNSSEC bit.
-fn edns_version(packet: &[u8], mut at: usize) -> Option<u8> {
-    loop {
-        while let length @ 1..0xc0 = *packet.get(at)? {
-            at += 1 + usize::from(length);
-        }
-        // A name ends with a zero, or with a pointer of two bytes.
-        at += if packet[at] == 0 { 1 } else { 2 };
-        let record = packet.get(at..)?.first_chunk::<10>()?;
-        if u16::from_be_bytes([record[0], record[1]]) == u16::from(TYPE::OPT) {
-            return Some(record[5]);
-        }
-        at += record.len() + usize::from(u16::from_be_bytes([record[8], record[9]]));
-    }
+    Packet::parse(packet).ok()
 }
 
 /// The OPT record of a response. `ttl` holds the upper bits of the RCODE, and the EDNS version 0.
@@ -191,6 +148,7 @@ fn options(ttl: u32) -> ResourceRecord<'static> {
         opt_codes: Vec::new(),
         udp_packet_size: DNS_DATAGRAM_MAX,
         version: 0,
+        flags: 0,
     };
     ResourceRecord::new(Name::new_with_labels(&[]), CLASS::IN, ttl, RData::OPT(options))
 }

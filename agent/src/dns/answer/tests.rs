@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use simple_dns::Question;
+
 use super::*;
 use crate::dns::names::tests::member;
 
@@ -32,6 +34,7 @@ fn question(name: &str, kind: QTYPE, size: Option<u16>) -> Vec<u8> {
         opt_codes: Vec::new(),
         udp_packet_size,
         version: 0,
+        flags: 0,
     });
     packet.build_bytes_vec().unwrap()
 }

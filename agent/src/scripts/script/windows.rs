@@ -9,7 +9,6 @@ use std::process::ExitStatus;
 use process_wrap::tokio::{ChildWrapper, CommandWrap, CreationFlags, JobObject};
 use tokio::process::{ChildStdin, Command};
 use tokio::sync::mpsc;
-use windows::Win32::System::Threading::CREATE_NEW_PROCESS_GROUP;
 use winsafe::{MultiByteToWideChar, co};
 
 use crate::scripts::script::{OutputBuffer, OutputLimit};
@@ -134,7 +133,7 @@ impl Child {
     pub fn spawn(command: Command) -> io::Result<Child> {
         let mut command = CommandWrap::from(command);
         command
-            .wrap(CreationFlags(CREATE_NEW_PROCESS_GROUP))
+            .wrap(CreationFlags(co::CREATE::NEW_PROCESS_GROUP.raw()))
             .wrap(JobObject);
         command.spawn().map(|process| Child {
             process,

@@ -8,7 +8,8 @@ use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 
 use simple_dns::rdata::{PTR, RData, SRV, TXT};
 use simple_dns::{
-    CLASS, Label, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE,
+    CLASS, Label, Name, OPCODE, Packet, PacketFlag, ParsingOptions, QCLASS, QTYPE, Question, ResourceRecord,
+    TYPE, WritingOptions,
 };
 
 use fyrd_runtime::problem::Problem;
@@ -106,7 +107,7 @@ impl Service {
         let mut reply = Packet::new_reply(if unicast { asked.id() } else { 0 });
         reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
         reply.answers = answers;
-        reply.build_bytes_vec().ok()
+        encode(&reply)
     }
 
     fn matching_records(&self, asked: &Name<'_>, kind: QTYPE) -> Vec<ResourceRecord<'static>> {
@@ -322,14 +323,19 @@ fn parse(packet: &[u8]) -> Option<Packet<'_>> {
     {
         return None;
     }
-    Packet::parse(packet).ok()
+    let options = ParsingOptions::new().mdns(true).with_derived_budget(packet.len());
+    Packet::parse_with(packet, options).ok()
+}
+
+fn encode(packet: &Packet<'_>) -> Option<Vec<u8>> {
+    packet.build_bytes_vec_with(WritingOptions::new().mdns(true)).ok()
 }
 
 fn build_query(id: u16, name: Name<'_>, kind: QTYPE) -> Option<Vec<u8>> {
     let mut packet = Packet::new_query(id);
     let class = QCLASS::CLASS(CLASS::IN);
     packet.questions.push(Question::new(name, kind, class, false));
-    packet.build_bytes_vec().ok()
+    encode(&packet)
 }
 
 fn record(owner: &Name<'static>, data: RData<'static>) -> ResourceRecord<'static> {
@@ -372,7 +378,7 @@ mod tests {
             QCLASS::CLASS(CLASS::IN),
             unicast,
         ));
-        packet.build_bytes_vec().unwrap()
+        encode(&packet).unwrap()
     }
 
     fn sender_addr() -> SocketAddr {
@@ -397,7 +403,7 @@ mod tests {
                 return String::new();
             };
             assert_eq!(bytes[..6], [0, 0, 0x84, 0, 0, 0]);
-            let packet = Packet::parse(&bytes).unwrap();
+            let packet = parse(&bytes).unwrap();
             let types = packet.answers.iter().map(|record| {
                 assert_eq!(
                     (record.ttl, record.class, record.cache_flush),
