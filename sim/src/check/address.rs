@@ -109,7 +109,7 @@ fn hosts_tracking_addresses<'a>(view: &'a WorldView<'a>) -> impl Iterator<Item =
 fn address_works(view: &WorldView<'_>, id: HostId, state: &Reachability) -> bool {
     let net = &view.world.net;
     match state.reach {
-        Reach::Direct { .. } => net.is_routable(id, state.address.ip()) && !net.links.is_behind_nat(id),
+        Reach::Direct { .. } => net.listens_at(id, state.address.ip()) && !net.links.is_behind_nat(id),
         Reach::Relayed { .. } => view
             .active_hosts()
             .any(|gateway| relays(view, gateway, id, state.address)),

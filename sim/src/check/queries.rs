@@ -1,7 +1,7 @@
 //! Checks that a query runs once on every live member, and that the asker gets each acknowledgement and answer.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::members::find;
@@ -171,7 +171,7 @@ fn required_responders(view: &WorldView<'_>, asker: HostId, start: Time) -> BTre
         .map(Node::members)
         .unwrap_or_default();
     let has_moved = |id: HostId| {
-        let is_lost = |member: &Member| !listens_at(view, id, member.addr.ip());
+        let is_lost = |member: &Member| !view.world.net.listens_at(id, member.addr.ip());
         is_direct(view, id) && find(&listed, view.name(id)).is_some_and(is_lost)
     };
     members
@@ -203,15 +203,8 @@ fn is_direct(view: &WorldView<'_>, id: HostId) -> bool {
     let net = &view.world.net;
     let node = view.world.node(id);
     !net.links.is_behind_nat(id)
-        && listens_at(view, id, node.address().ip())
+        && net.listens_at(id, node.address().ip())
         && node.reachability().obstacle().is_none()
-}
-
-/// Returns true if packets to this address reach the host's agent. With `-iface`, its sockets move before it has tested
-/// and announced the new address.
-fn listens_at(view: &WorldView<'_>, id: HostId, ip: IpAddr) -> bool {
-    let net = &view.world.net;
-    net.is_routable(id, ip) && net.bound(id).is_none_or(|bound| bound == ip)
 }
 
 /// Returns true if a host uses a gateway, or needs one.

@@ -73,6 +73,13 @@ impl Net {
         main.or_else(|| other().map(|extra| extra.ip))
     }
 
+    /// Returns true if packets to this address reach the host's agent. With `-iface`, its sockets move before it has tested
+    /// and announced the new address.
+    #[cfg(feature = "campaign")]
+    pub(crate) fn listens_at(&self, id: HostId, ip: IpAddr) -> bool {
+        self.is_routable(id, ip) && self.bound(id).is_none_or(|bound| bound == ip)
+    }
+
     /// Returns true if the network routes this address to the host from everywhere.
     pub(crate) fn is_routable(&self, id: HostId, ip: IpAddr) -> bool {
         let mut routable = self
