@@ -6,6 +6,7 @@ mod copies;
 mod header;
 mod listing;
 
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,7 +51,7 @@ pub struct HandlerDirectory {
     pub handlers: Vec<HandlerSpec>,
     /// The files that look like handlers but cannot run.
     pub ignored: Vec<IgnoredFile>,
-    /// All executables, whether or not they are handlers. Sorted.
+    /// The executables, whether or not they are handlers, without documentation and those that went during the scan. Sorted.
     pub executables: Vec<PathBuf>,
     /// The number of files of any kind, on which the cost of a scan depends.
     pub file_count: usize,
@@ -120,20 +121,20 @@ impl HandlerDirectory {
     /// Like [`HandlerDirectory::read`], with the headers from the previous call.
     pub(super) fn reread(directory: &Path, headers: &mut HeaderCache) -> io::Result<HandlerDirectory> {
         retry_while_held(
-            || HandlerDirectory::scan(directory, headers),
-            |read| match read {
+            || Ok(HandlerDirectory::examine(Listing::read(directory)?, headers)),
+            |read: &io::Result<HandlerDirectory>| match read {
                 Ok(found) => found.ignored.iter().any(|file| file.cause == Cause::Held),
                 Err(error) => is_sharing_violation(error),
             },
         )
     }
 
-    fn scan(directory: &Path, headers: &mut HeaderCache) -> io::Result<HandlerDirectory> {
+    fn examine(listing: Listing, headers: &mut HeaderCache) -> HandlerDirectory {
         let Listing {
             executables,
             others,
             unreadable,
-        } = Listing::read(directory)?;
+        } = listing;
         let mut found = HandlerDirectory {
             file_count: executables.len() + others.len(),
             ..HandlerDirectory::default()
@@ -164,14 +165,29 @@ impl HandlerDirectory {
         files.sort();
 
         headers.begin_scan();
+        let mut missing = HashSet::new();
         for path in files {
-            match read_file(path, headers) {
+            let read = read_file(path, headers);
+            if may_have_gone(&read) {
+                missing.insert(path);
+            }
+            match read {
                 Ok(handler) => found.handlers.extend(handler),
                 Err(reason) => found.ignored.push(IgnoredFile::new(path.clone(), &reason)),
             }
         }
-        found.executables = executables;
-        Ok(found)
+        let remaining = executables.iter().filter(|path| !missing.contains(path));
+        found.executables = remaining.cloned().collect();
+        found
+    }
+}
+
+/// True for the results of reading a file that was removed, or made non-executable, after the listing.
+fn may_have_gone(read: &Result<Option<HandlerSpec>, IgnoreReason>) -> bool {
+    match read {
+        Ok(None) | Err(IgnoreReason::NotExecutable(_)) => true,
+        Err(IgnoreReason::Unreadable(error)) => is_absent(error),
+        _ => false,
     }
 }
 
@@ -682,6 +698,26 @@ mod tests {
 
         fs::remove_file(&file).unwrap();
         assert!(!wait_until_written(&file).await);
+    }
+
+    /// It would otherwise pass for an executable that is no longer a handler, which gets no grace period.
+    #[test]
+    fn file_that_goes_during_the_scan_is_not_among_the_executables() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        for name in ["user", "query", "no-event"] {
+            write_file(directory, name, 0o755, "");
+        }
+        let listing = Listing::read(directory).unwrap();
+        fs::remove_file(directory.join("user")).unwrap();
+        write_file(directory, "query", 0o644, "");
+
+        let found = HandlerDirectory::examine(listing, &mut HeaderCache::default());
+        assert_eq!(found.executables, [directory.join("no-event")]);
+
+        let is_gone = |kind: io::ErrorKind| may_have_gone(&Err(IgnoreReason::Unreadable(kind.into())));
+        assert!(is_gone(io::ErrorKind::NotFound));
+        assert!(!is_gone(io::ErrorKind::PermissionDenied));
     }
 
     #[test]
