@@ -158,10 +158,15 @@ impl Log {
     /// Compares the events that waited at the last crash with those in the snapshot, and continues with the latter.
     fn restore(&mut self, now: Time, restored: &[EarlyEvent]) {
         let mut waited = std::mem::take(&mut self.unsent);
+        let is_required =
+            |known: &Unsent| known.is_stored && !(known.is_restored && self.was_in_other_cluster);
         for event in restored {
+            // Equal events cannot be told apart, so this counts as one that the snapshot must have, if there is one.
+            let is_equal = |known: &Unsent| known.is(&event.name, &event.payload);
             let place = waited
                 .iter()
-                .position(|known| known.is(&event.name, &event.payload));
+                .position(|known| is_equal(known) && is_required(known))
+                .or_else(|| waited.iter().position(is_equal));
             if place.and_then(|place| waited.remove(place)).is_none() {
                 self.anomalies.push(if self.was_disk_behind {
                     Anomaly::Excused("sent again: the sender crashed before its disk had caught up")
