@@ -367,7 +367,7 @@ an_upgrade_names_the_unit_to_restart() {
 [ $# != 0 ] || set -- $(compgen -A function | grep '_.*_.*_')
 for case in "$@"; do
     systemctl stop fyrd serf || true
-    rm -rf /root/.local/state/fyrd
+    rm -rf ~root/.local/state/fyrd
     rm -rf /etc/serf /var/lib/serf /etc/fyrd/* /var/lib/fyrd/* /etc/systemd/system/{serf*,fyrd.service.d}
     ln -sf fyrd /usr/bin/serf
     systemctl daemon-reload
