@@ -51,7 +51,8 @@ pub struct HandlerDirectory {
     pub handlers: Vec<HandlerSpec>,
     /// The files that look like handlers but cannot run.
     pub ignored: Vec<IgnoredFile>,
-    /// The executables, whether or not they are handlers, without documentation and those that went during the scan. Sorted.
+    /// The executables, handlers or not. Sorted. Omits documentation, and files that were deleted or made non-executable
+    /// during the scan.
     pub executables: Vec<PathBuf>,
     /// The number of files of any kind, on which the cost of a scan depends.
     pub file_count: usize,
