@@ -196,6 +196,7 @@ async fn test_handler(
             name: filter.name,
             payload,
             coalesce: false,
+            origin: Default::default(),
         },
         "query" => Event::Query {
             ltime: 0,

@@ -288,6 +288,7 @@ mod tests {
             name: "deploy".to_string(),
             payload: Vec::new(),
             coalesce: false,
+            origin: Default::default(),
         };
         assert_eq!(event_log_name(&user).as_deref(), Some("user-event: deploy"));
         assert_eq!(event_log_name(&query("load")).as_deref(), Some("query: load"));

@@ -108,6 +108,7 @@ mod tests {
             name: "deploy".into(),
             payload: Vec::new(),
             coalesce: true,
+            origin: Default::default(),
         };
         assert_eq!(
             format_variables(&user, &[("role", "web"), ("my-tag.x", "1")]),
@@ -165,6 +166,7 @@ mod tests {
                 name: "e".into(),
                 payload: payload.to_vec(),
                 coalesce: false,
+                origin: Default::default(),
             };
             assert_eq!(standard_input(&event), expected);
         }

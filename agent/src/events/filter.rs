@@ -90,6 +90,7 @@ mod tests {
             name: name.to_string(),
             payload: Vec::new(),
             coalesce: false,
+            origin: Default::default(),
         };
         let query = |name: &str| Event::Query {
             ltime: 1,

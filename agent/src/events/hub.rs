@@ -44,6 +44,7 @@ mod tests {
             name: "e".to_owned(),
             payload: Vec::new(),
             coalesce: false,
+            origin: Default::default(),
         })
     }
 

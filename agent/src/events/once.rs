@@ -272,6 +272,7 @@ mod tests {
             name: "deploy".into(),
             payload: Vec::new(),
             coalesce: false,
+            origin: Default::default(),
         })
     }
 

@@ -144,6 +144,7 @@ mod tests {
             name: name.to_owned(),
             payload: payload.into(),
             coalesce: true,
+            origin: Default::default(),
         })
     }
 
@@ -161,6 +162,7 @@ mod tests {
                         name,
                         payload,
                         coalesce: true,
+                        ..
                     } = &*event
                     else {
                         panic!("only user events that may be coalesced")

@@ -182,6 +182,7 @@ mod tests {
             name: "deploy".to_owned(),
             payload: Vec::new(),
             coalesce: false,
+            origin: Default::default(),
         });
     }
 

@@ -234,6 +234,7 @@ fn object(event: &Event) -> Value {
             name,
             payload,
             coalesce,
+            ..
         } => with_payload(
             json!({"event": kind, "name": name, "ltime": ltime, "coalesce": coalesce}),
             payload,
@@ -270,6 +271,7 @@ mod tests {
             name: name.to_owned(),
             payload: payload.to_vec(),
             coalesce: false,
+            origin: Default::default(),
         }
     }
 

@@ -150,6 +150,7 @@ impl Run {
             name: self.name.clone(),
             payload: self.payload.to_vec(),
             coalesce: false,
+            origin: Default::default(),
         }
     }
 }

@@ -571,6 +571,7 @@ mod tests {
             name: "e".into(),
             payload: b"v2".to_vec(),
             coalesce: false,
+            origin: Default::default(),
         });
         let mut run = Run::waiting(&event).unwrap();
         assert_eq!(Arc::strong_count(&event), 2);

@@ -358,6 +358,7 @@ impl Host {
                     name: event.name.clone(),
                     payload: event.payload.clone(),
                     coalesce: false,
+                    origin: Default::default(),
                 };
                 let is_later = |other: &Event| matches!(other, Event::User { ltime: at, .. } if *at > ltime);
                 let current = self.events.iter().rev().take_while(|(at, _)| *at == net.now);

@@ -335,6 +335,7 @@ mod tests {
             name: "a b".to_string(),
             payload: Vec::new(),
             coalesce: false,
+            origin: Default::default(),
         };
         record_event_metrics(&metrics, &user, &mut failures);
 

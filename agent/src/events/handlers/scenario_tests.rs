@@ -482,6 +482,7 @@ async fn script_that_outlives_a_leave_and_a_restart_is_not_started_again() {
         name: "deploy".into(),
         payload: b"v2".to_vec(),
         coalesce: false,
+        origin: Default::default(),
     });
     previous.deliver(&event).await;
     previous.wait_for_slow_command().await;

@@ -195,6 +195,7 @@ pub(super) fn user_event(ltime: u64) -> Arc<Event> {
         name: "deploy".into(),
         payload: Vec::new(),
         coalesce: false,
+        origin: Default::default(),
     })
 }
 

@@ -90,6 +90,7 @@ mod tests {
             name: String::new(),
             payload: Vec::new(),
             coalesce: false,
+            origin: Default::default(),
         };
         assert!(fill(&user) >= fyrd_core::wire::RING_EVENTS_MAX);
         assert_eq!(fill(&Event::Isolation { isolated: true }), MAX_QUEUED_EVENTS);

@@ -93,6 +93,7 @@ fn event_record(event: &Event, pending: &PendingQueries) -> EventRecord {
             name,
             payload,
             coalesce,
+            ..
         } => EventRecord::User(UserEventRecord {
             coalesce: *coalesce,
             event: "user".to_owned(),
@@ -132,6 +133,7 @@ mod tests {
             name: name.to_owned(),
             payload: Vec::new(),
             coalesce: false,
+            origin: Default::default(),
         };
         let query = |name: &str| Event::Query {
             ltime: 1,
@@ -173,6 +175,7 @@ mod tests {
                 name: name.to_owned(),
                 payload: Vec::new(),
                 coalesce: false,
+                origin: Default::default(),
             })
         };
         let (matching, mut waiting) = queue::bounded(2);

@@ -11,7 +11,7 @@ use tracing::warn;
 use super::last_cluster::ClusterMatch;
 use crate::serf::context::Context;
 use crate::serf::memory::{EarlyEvent, PersistedState, Record};
-use crate::serf::{Event, Timer};
+use crate::serf::{Event, Origin, Timer};
 use crate::time::Time;
 
 /// The longest time for which an event waits for the join before this node's own handlers run. It covers two attempts
@@ -354,6 +354,11 @@ impl EarlyEvents {
                 name: queued.event.name.clone(),
                 payload: queued.event.payload.clone(),
                 coalesce: queued.event.coalesce && !queued.must_drop_coalesce_flag(cx),
+                origin: Origin {
+                    stamp: cx.now.as_nanos() / 1_000_000,
+                    sender: None,
+                    sent_at: cx.now,
+                },
             });
         }
     }

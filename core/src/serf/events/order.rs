@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 use super::remembered::{EventCache, event_size};
 use crate::serf::context::Context;
 use crate::serf::memory::{PersistedState, SeenEvent};
-use crate::serf::{Event, Timer};
+use crate::serf::{Event, Origin, Timer};
 use crate::time::Time;
 use crate::wire::previous::Previous;
 
@@ -361,5 +361,10 @@ pub(super) fn deliver_event(cx: &mut Context, cache: &EventCache, event: SeenEve
         name: event.name.into(),
         payload: event.payload.into(),
         coalesce,
+        origin: Origin {
+            stamp: cx.now.as_nanos() / 1_000_000,
+            sender: None,
+            sent_at: cx.now,
+        },
     });
 }

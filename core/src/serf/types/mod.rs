@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use crate::addr::RawAddr;
+use crate::time::Time;
 use keyring::{KeyBytes, KeyOp, KeyReport};
 
 /// Identifies a query by its Lamport time and its ID. Either number alone may repeat.
@@ -128,6 +129,8 @@ pub enum Event {
         payload: Vec<u8>,
         /// True if the event may be coalesced with other events of the same name.
         coalesce: bool,
+        /// When the event was sent, and by whom.
+        origin: Origin,
     },
     /// This node has become isolated by a network partition, alone or with a few other members, or has
     /// reconnected. While it is isolated, its member list may be out of date.
@@ -148,6 +151,19 @@ pub enum Event {
         /// The name of the node that sent the query.
         source: String,
     },
+}
+
+/// When a user event was sent, and by whom.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// The cluster time, in milliseconds, at which the sender accepted the event. A later event has a higher
+    /// stamp. It is not a time of day.
+    pub stamp: u64,
+    /// The sender's name. `None` if the event came without one, as from Serf. Its stamp is then a guess: when a
+    /// Fyrd member first saw it.
+    pub sender: Option<Arc<str>>,
+    /// The same moment on this node's clock, for showing the event's age.
+    pub sent_at: Time,
 }
 
 /// The address of a node to join.

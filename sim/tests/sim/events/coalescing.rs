@@ -32,6 +32,7 @@ pub(crate) fn handled_payloads(world: &World, host: HostId) -> Vec<&[u8]> {
             name,
             payload,
             coalesce,
+            ..
         } = &**event
         else {
             continue;

@@ -149,6 +149,7 @@ async fn a_leave_is_reported_even_if_the_client_does_not_read_its_event_stream()
             name: "large".to_owned(),
             payload: vec![0; 32 << 20],
             coalesce: false,
+            origin: Default::default(),
         }));
         tokio::time::sleep(Duration::from_millis(100)).await;
 

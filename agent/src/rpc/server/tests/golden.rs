@@ -145,6 +145,7 @@ async fn event_streams_match_the_golden_bytes() {
                 name: name.to_owned(),
                 payload: b"9c45b87".to_vec(),
                 coalesce: false,
+                origin: Default::default(),
             })
         };
         server.hub.publish(&user("other"));
