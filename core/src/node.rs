@@ -120,13 +120,10 @@ impl Node {
 
         while let Some(request) = self.serf.poll_swim_request() {
             match request {
-                SwimRequest::Join {
-                    id,
-                    targets,
-                    ignore_old,
-                } => self
-                    .swim
-                    .join(&mut self.shared.at(now, &mut self.serf), id, targets, ignore_old),
+                SwimRequest::Join { id, targets } => {
+                    self.swim
+                        .join(&mut self.shared.at(now, &mut self.serf), id, targets)
+                }
                 SwimRequest::Stream { to, message } => {
                     self.swim
                         .send_stream(&mut self.shared.at(now, &mut self.serf), to, &message)

@@ -91,6 +91,9 @@ pub struct SeedJoiner {
 /// A function that resolves a seed to all its addresses. The second argument is the default port.
 pub type Resolve = fn(Arc<str>, u16) -> Targets;
 
+/// Makes the command for a join from its targets and `ignore_old`.
+type JoinCommand = fn(Vec<JoinTarget>, bool) -> Command;
+
 /// A future that returns the addresses of a seed.
 pub type Targets = Pin<Box<dyn Future<Output = Result<Vec<JoinTarget>, Problem>> + Send>>;
 
@@ -101,7 +104,8 @@ impl SeedJoiner {
     /// # Errors
     /// If no address answers. The error has a message for each address.
     pub async fn join(&self, names: &[String], replay: bool) -> Result<Joined, JoinError> {
-        self.join_and_log(names, replay, resolve_name).await
+        let command = |targets, ignore_old| Command::Join { targets, ignore_old };
+        self.join_and_log(names, replay, resolve_name, command).await
     }
 
     /// Like [`SeedJoiner::join`], but for seeds from the configuration.
@@ -109,7 +113,8 @@ impl SeedJoiner {
     /// # Errors
     /// Like [`SeedJoiner::join`].
     pub async fn join_seeds(&self, names: &[String], replay: bool) -> Result<Joined, JoinError> {
-        self.join_and_log(names, replay, self.resolve_seed).await
+        let command = |targets, ignore_old| Command::JoinSeeds { targets, ignore_old };
+        self.join_and_log(names, replay, self.resolve_seed, command).await
     }
 
     async fn join_and_log(
@@ -117,9 +122,10 @@ impl SeedJoiner {
         names: &[String],
         replay: bool,
         resolve: Resolve,
+        command: JoinCommand,
     ) -> Result<Joined, JoinError> {
         info!(target: "agent", "joining: [{}] replay: {replay}", names.join(" "));
-        let result = self.resolve_and_join(names, replay, resolve).await;
+        let result = self.resolve_and_join(names, replay, resolve, command).await;
         match &result {
             Ok(Joined { contacted: 0, .. }) => {}
             Ok(Joined { contacted, failed }) => {
@@ -138,6 +144,7 @@ impl SeedJoiner {
         names: &[String],
         replay: bool,
         resolve: Resolve,
+        command: JoinCommand,
     ) -> Result<Joined, JoinError> {
         let mut lookups = JoinSet::new();
         for (index, name) in names.iter().enumerate() {
@@ -159,7 +166,7 @@ impl SeedJoiner {
         let mut joins = JoinSet::new();
         joins.spawn(isolate(
             "a join",
-            join_addresses(self.driver.clone(), resolved_targets(&found), replay),
+            join_addresses(self.driver.clone(), resolved_targets(&found), replay, command),
         ));
         let mut contacted = 0;
         let mut failures = Vec::new();
@@ -169,7 +176,7 @@ impl SeedJoiner {
             tokio::select! {
                 Some(next) = lookups.join_next() => {
                     let next = Vec::from_iter(next);
-                    let join = join_addresses(self.driver.clone(), resolved_targets(&next), replay);
+                    let join = join_addresses(self.driver.clone(), resolved_targets(&next), replay, command);
                     joins.spawn(isolate("a join", join));
                     found.extend(next);
                 }
@@ -292,16 +299,13 @@ async fn join_addresses(
     driver: Handle,
     targets: Vec<JoinTarget>,
     replay: bool,
+    command: JoinCommand,
 ) -> Result<(usize, Vec<(SocketAddr, String)>), JoinError> {
     if targets.is_empty() {
         return Ok((0, Vec::new()));
     }
 
-    let command = Command::Join {
-        targets,
-        ignore_old: !replay,
-    };
-    match driver.command(command).await {
+    match driver.command(command(targets, !replay)).await {
         Err(Stopped) => Err(JoinError::Stopped),
         Ok(Answer::Joined { contacted, errors }) => Ok((contacted, errors)),
         Ok(Answer::Failed(reason)) => Err(JoinError::Refused(reason)),

@@ -139,13 +139,10 @@ impl Store {
         self.former_members = members;
     }
 
-    /// Removes the members, the early events and the record of a leave, as an agent does with a snapshot of another name.
+    /// Removes the members, the user events and the record of a leave, as an agent does with a snapshot of another name.
     pub fn disown(&mut self) {
-        for event in self.persisted_state().early_events {
-            self.contents.apply(Record::ForgetEarlyEvent(event.number));
-        }
-        for name in self.persisted_state().forget_members() {
-            self.contents.apply(Record::ForgetMember(name));
+        for record in self.persisted_state().begin_new_install() {
+            self.contents.apply(record);
         }
         self.left = false;
     }

@@ -30,10 +30,9 @@ use fyrd_core::envelope::{EncryptionStep, Envelope};
 use fyrd_core::node::memory::{Marks, Record};
 use fyrd_core::node::{CommandId, Effect, GatewayLimits, Input, Node, NodeConfig, SiteSettings};
 use fyrd_core::serf::{
-    Answer, Command, Event, LastRun, MemberEventKind, MemberStatus, NoAnswer, QueryKey, QueryStatus,
-    QueryUpdate, QueryUpdateKind, keyring,
+    Answer, Command, Event, MemberEventKind, MemberStatus, NoAnswer, QueryKey, QueryStatus, QueryUpdate,
+    QueryUpdateKind, Startup, keyring,
 };
-use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
 
 /// A simulated machine. Tests can read its lists. They grow until the world ends, or until
@@ -304,7 +303,10 @@ impl Host {
         } else {
             Vec::new()
         };
-        let former = parked.iter().map(|member| Arc::clone(&member.facts)).collect();
+        let former = parked
+            .iter()
+            .map(|member| Arc::clone(&member.facts.name))
+            .collect();
         self.store.keep_former_members(parked);
         let members = config.memory.members.iter();
         let sought = members.filter(|member| member.status == MemberStatus::Alive);
@@ -343,7 +345,7 @@ impl Host {
         self.call(net, |endpoint, _| endpoint.queue_events_until_joined(has_seeds));
     }
 
-    fn create_endpoint(&mut self, net: &mut Net, mut node: NodeConfig, former: Vec<Arc<Facts>>) {
+    fn create_endpoint(&mut self, net: &mut Net, mut node: NodeConfig, former: Vec<Arc<str>>) {
         let nat_mode = match (self.gateway.clone(), self.via) {
             (Some(limits), _) => NatMode::Gateway(limits),
             (None, Some(gateway)) => NatMode::Guest(Some(gateway)),
@@ -359,7 +361,7 @@ impl Host {
             addresses = Addresses::Local(local);
         }
 
-        let is_renamed = std::mem::take(&mut self.is_renamed);
+        self.is_renamed = false;
         let keys = self.keyring().zip(self.last_primary.as_ref());
         let mut config = Config::new(node)
             .with_addresses(addresses)
@@ -370,10 +372,10 @@ impl Host {
             .with_site(self.site.clone())
             .with_pool(net.pool.clone());
         config.encryption_step = self.step;
-        config.last_run = LastRun {
-            has_other_key: is_renamed || keys.is_some_and(|(ring, last)| !ring.contains(last)),
-            has_same_key: keys.is_some_and(|(ring, last)| ring.contains(last)),
+        config.startup = Startup {
+            has_other_key: keys.is_some_and(|(ring, last)| !ring.contains(last)),
             former_members: former,
+            ..Startup::default()
         };
         if let (Some(addr), Some(site)) = (net.links.inside(self.id), &self.site) {
             config = config.with_inside_address(addr, site.tag());

@@ -32,8 +32,8 @@ use fyrd_runtime::members::reserved::ADDRESS_TAGS;
 use fyrd_runtime::panics::{self, isolate_task, supervise};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{Next, Receiver};
-use fyrd_runtime::seeds::{self, JoinError, SeedJoiner, resolve_name};
-use fyrd_runtime::snapshot::{PendingSnapshot, Rejoin, SnapshotConfig};
+use fyrd_runtime::seeds::{self, SeedJoiner, resolve_name};
+use fyrd_runtime::snapshot::{PendingSnapshot, Rejoin, SeedsHash, SnapshotConfig};
 
 /// The maximum time that the start waits for the first join. Then the program continues without an answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -171,6 +171,7 @@ impl RunningAgent {
             link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise)),
             keyring_file: settings.keyring_file,
             has_seeds: !settings.join.is_empty(),
+            seeds_hash: SeedsHash::of(settings.join.iter().map(String::as_str)),
             ..DriverConfig::new(endpoint)
         };
 
@@ -233,7 +234,9 @@ impl RunningAgent {
     async fn join_seeds(&mut self) -> Result<(), Error> {
         let names = std::mem::take(&mut self.seeds);
         if !names.is_empty() {
-            let join = join_through(self.seed_joiner.clone(), names.clone());
+            let seed_joiner = self.seed_joiner.clone();
+            let seeds = names.clone();
+            let join = async move { seed_joiner.join_seeds(&seeds, false).await };
             let others = async {
                 self.view.wait_for_peer().await;
                 sleep(REMAINING_SEEDS_TIMEOUT).await;
@@ -307,7 +310,7 @@ impl RunningAgent {
                         let view = Arc::clone(&self.view);
                         tokio::spawn(isolate_task("a join", async move {
                             let driver = seed_joiner.driver.clone();
-                            let result = join_through(seed_joiner, names).await;
+                            let result = seed_joiner.join(&names, false).await.map(|joined| joined.contacted);
                             let _ = view.refresh(&driver).await;
                             joined.send(result)
                         }));
@@ -344,11 +347,6 @@ impl Drop for RunningAgent {
     fn drop(&mut self) {
         self.view.close();
     }
-}
-
-/// Joins the cluster through these members. Returns the number of addresses that answered.
-async fn join_through(seed_joiner: SeedJoiner, names: Vec<String>) -> Result<usize, JoinError> {
-    Ok(seed_joiner.join(&names, false).await?.contacted)
 }
 
 /// Passes the node's events to the program until the node ends. The member list is updated before the events, so that a

@@ -322,7 +322,12 @@ fn text(snapshot: &Snapshot) -> String {
     text.push_str(&format!(
         "clocks:\n\tevent_floor = {}\n\tevent_time = {}\n\tincarnation = {}\n\tmember_time = {}\n\t\
          query_floor = {}\n\tquery_time = {}\n",
-        marks.event_floor, marks.event, marks.incarnation, marks.member, marks.query_floor, marks.query
+        snapshot.persisted.event_floor(),
+        marks.event,
+        marks.incarnation,
+        marks.member,
+        marks.query_floor,
+        marks.query
     ));
     text.push_str(&ltime_summary("events", events.iter().map(|event| event.ltime)));
     text.push_str(&ltime_summary("queries", queries.iter().map(|(ltime, _)| *ltime)));
@@ -445,7 +450,7 @@ fn json(snapshot: &Snapshot) -> Json<'_> {
             member_time: marks.member,
             event_time: marks.event,
             query_time: marks.query,
-            event_floor: marks.event_floor,
+            event_floor: persisted.event_floor(),
             query_floor: marks.query_floor,
         },
         members: members.into_iter().map(member_json).collect(),

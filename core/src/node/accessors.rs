@@ -308,7 +308,7 @@ impl Node {
     }
 
     /// Returns true while the snapshot must keep naming the last run's primary key, so that the next run also
-    /// detects a [change of key](crate::serf::LastRun::has_other_key).
+    /// detects a [change of key](crate::serf::Startup::has_other_key).
     #[doc(hidden)]
     pub fn snapshot_keeps_old_key(&self) -> bool {
         self.serf.snapshot_keeps_old_key()

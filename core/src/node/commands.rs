@@ -45,6 +45,8 @@ impl Node {
         self.serf
             .flush_queued_events(now, self.output_hold.is_recording());
         self.swim.flush_events(&mut self.shared.at(now, &mut self.serf));
+        // The next run needs the time of the last contact.
+        self.serf.record_install(now);
         self.finish_input(now);
     }
 
@@ -54,12 +56,6 @@ impl Node {
         self.serf.events_awaiting_join_count()
     }
 
-    /// The number of waiting events that were dropped, because they may not be meant for the current members.
-    #[doc(hidden)]
-    pub fn dropped_early_event_count(&self) -> usize {
-        self.serf.dropped_early_event_count()
-    }
-
     pub(crate) fn set_receive_delay(&mut self, delay: Duration) {
         self.serf.set_receive_delay(delay);
     }
@@ -67,6 +63,7 @@ impl Node {
     pub(super) fn start_command(&mut self, now: Time, id: CommandId, command: Command) {
         match command {
             Command::Join { targets, ignore_old } => self.serf.join(id, targets, ignore_old),
+            Command::JoinSeeds { targets, ignore_old } => self.serf.join_seeds(id, targets, ignore_old),
             Command::Leave => self.begin_leave(now, id),
             Command::Settle => self.output_hold.complete_when_stored(id),
             Command::ForceLeave { name, prune } => {

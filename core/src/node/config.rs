@@ -1,7 +1,6 @@
 //! All settings of a member.
 //!
-//! A *site* is a group of members with the same value of a configured tag. The *last run* is the member's process
-//! before the restart.
+//! A *site* is a group of members with the same value of a configured tag.
 //!
 //! See [`crate::node`] for the terms *gateway* and *guest*.
 
@@ -12,7 +11,7 @@ use fyrd_keys::Keyring;
 
 use super::{GatewayLimits, LocalAddress, NodeConfig, SiteSettings, limits};
 use crate::envelope::{EncryptionStep, Envelope, label_overhead};
-use crate::serf::{LastRun, tags};
+use crate::serf::{Startup, tags};
 use crate::swim::members::Facts;
 use crate::swim::members::pool::FactsPool;
 use crate::wire::LABEL_MAX;
@@ -34,9 +33,9 @@ pub struct Config {
     pub encryption_step: EncryptionStep,
     /// See [`Config::with_key_management`].
     pub manages_keys: bool,
-    /// What is known about the last run, besides the state in `node`.
+    /// What the driver knows about this start, besides the state in `node`.
     #[doc(hidden)]
-    pub last_run: LastRun,
+    pub startup: Startup,
     /// See [`Config::with_label`].
     pub label: Vec<u8>,
     /// See [`Config::with_replay_window`].
@@ -111,7 +110,7 @@ impl Config {
             keyring: None,
             encryption_step: EncryptionStep::Done,
             manages_keys: false,
-            last_run: LastRun::default(),
+            startup: Startup::default(),
             label: Vec::new(),
             replay_window: None,
             nat_mode: NatMode::Off,

@@ -197,12 +197,23 @@ impl OutputHold {
         self.released.pop_front()
     }
 
+    /// Like [`OutputHold::poll_commit`], but precedes a commit with a new number by `last_record`.
+    pub fn poll_commit_with(&mut self, last_record: impl FnOnce() -> Record) -> Option<Effect> {
+        let last_commit = self.last_commit;
+        let effect = self.poll_commit()?;
+        if self.last_commit == last_commit {
+            return Some(effect);
+        }
+        self.released.push_back(effect.into());
+        Some(Effect::Record(last_record()))
+    }
+
     /// The next commit for the store, preceded by its deferred records. Call this after all effects have gone
     /// through [`OutputHold::filter`].
     ///
     /// A commit covers the records since the last commit. Without new records, it repeats the last number and
     /// only requests an immediate flush, because output has begun to wait for that commit.
-    pub fn poll_commit(&mut self) -> Option<Effect> {
+    fn poll_commit(&mut self) -> Option<Effect> {
         if !self.is_recording() {
             return None;
         }

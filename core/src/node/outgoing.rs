@@ -4,7 +4,7 @@
 //! See [`crate::node`] for the terms *gateway* and *guest*.
 
 use super::{Node, StreamId};
-use crate::serf::{Outgoing, Packet};
+use crate::serf::{Effect, Outgoing, Packet};
 use crate::swim::{Egress, PathTest};
 
 /// The maximum number of messages that may wait for a route. Further ones go to their target's announced
@@ -28,7 +28,7 @@ impl Node {
             let unheld = match self.output_hold.poll_released() {
                 None => match self.serf.poll_outgoing() {
                     Some(output) => self.output_hold.filter(output),
-                    None => return self.output_hold.poll_commit().map(Outgoing::Effect),
+                    None => return self.poll_commit().map(Outgoing::Effect),
                 },
                 released => released,
             };
@@ -42,6 +42,13 @@ impl Node {
                 None => {}
             }
         }
+    }
+
+    /// The next output of a commit. The cluster time changes all the time, so it causes no commit, and is a part of each.
+    fn poll_commit(&mut self) -> Option<Effect> {
+        let serf = &self.serf;
+        self.output_hold
+            .poll_commit_with(|| serf.install_record(self.now))
     }
 
     /// While UDP is blocked, a guest reaches its gateway through a TCP tunnel. Returns the next datagram that

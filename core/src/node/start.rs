@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use super::hold::OutputHold;
 use super::{Addresses, Config, ConfigError, Input, NatMode, Node, NodeConfig, PreformedCluster};
 use crate::serf::memory::MemberRecord;
-use crate::serf::{MemberStatus, Serf, tags};
+use crate::serf::{MemberStatus, Serf, Startup, tags};
 use crate::swim::members::pool::FactsPool;
 use crate::swim::members::{Facts, State};
 use crate::swim::packet::PacketBuilder;
@@ -26,9 +26,7 @@ impl Node {
         let is_encrypted = config.is_encrypted();
 
         let pool = config.pool.unwrap_or_default();
-        let mut node = Node::with_layers(config.node, facts, overhead, pool, now);
-        node.serf.set_last_run(config.last_run);
-        node.finish_input(now);
+        let mut node = Node::with_layers(config.node, &config.startup, facts, overhead, pool, now);
 
         if let Some(bound) = config.bind_address {
             node.swim.address_mut().set_bind_address(bound);
@@ -57,6 +55,7 @@ impl Node {
     /// Creates the SWIM and Serf layers. The label and encryption add `overhead` bytes to each datagram.
     fn with_layers(
         mut config: NodeConfig,
+        startup: &Startup,
         facts: Facts,
         overhead: usize,
         pool: FactsPool,
@@ -85,7 +84,7 @@ impl Node {
 
         let tags = std::mem::take(&mut config.tags);
         let hold = OutputHold::new(config.records, persisted.marks, now);
-        let mut serf = Serf::new(config, overhead, facts, &persisted, now);
+        let mut serf = Serf::new(config, overhead, facts, &persisted, startup, now);
         let gone = persisted
             .members
             .iter()

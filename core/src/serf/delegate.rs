@@ -19,17 +19,17 @@ use super::responses::CONFLICT_QUERY;
 use super::types::{Event, Member, MemberStatus, Packet, QueryParams};
 use super::{Serf, coordinate, responses};
 use crate::addr::RawAddr;
-use crate::swim::delegate::{Delegate, ExchangeId, JoinId, StreamId};
+use crate::swim::delegate::{Delegate, ExchangeId, JoinId, JoinRequests, StreamId};
 use crate::swim::failure::Failure;
 use crate::swim::members::{Facts, Record, State};
 use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::MessageSelection;
 use crate::time::Time;
 use crate::wire::previous::Predecessors;
-use crate::wire::ranges::{NO_EVENTS, Ranges};
+use crate::wire::ranges::Ranges;
 use crate::wire::{
-    EventFlags, FLAG_ACK, PushNodeState, PushPullState, SerfMessage, WireCoordinate, WireFailure,
-    add_failures, failures_in, non_utf8_event_ltime,
+    EventFilter, EventFlags, FLAG_ACK, PushPullState, SerfMessage, WireCoordinate, WireFailure, add_failures,
+    failures_in, non_utf8_event_ltime,
 };
 
 impl Serf {
@@ -39,10 +39,10 @@ impl Serf {
         self.members.inherited_failures()
     }
 
-    /// Returns true if the snapshot must keep the last run's primary key, because the new one is still
-    /// unused.
+    /// Returns true if the snapshot must keep the last run's primary key, because the new one has not
+    /// reached a cluster yet.
     pub(crate) fn snapshot_keeps_old_key(&self) -> bool {
-        self.events.snapshot_keeps_old_key(&self.members)
+        self.events.snapshot_keeps_old_key()
     }
 
     /// Returns true if peers have given this user event's `once` jobs to another member while this node was
@@ -95,9 +95,6 @@ impl Delegate for Serf {
 
     fn join_ended(&mut self, now: Time, id: JoinId, contacted: usize, errors: Vec<(SocketAddr, Failure)>) {
         self.cx.now = now;
-        if contacted > 0 {
-            self.events.end_join(self.members.is_in_cluster());
-        }
         let has_joined = self
             .dialer
             .end_join(&mut self.cx, &self.members, id, contacted, errors);
@@ -109,10 +106,12 @@ impl Delegate for Serf {
 
     fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_restarted: bool) -> bool {
         self.cx.now = now;
-        self.events.handle_member_joined(facts);
+        self.events.handle_member_joined();
         let must_answer = self.members.handle_joined(&mut self.cx, facts, is_restarted);
         if self.members.detect_healed_partition(&facts.name) {
-            self.dialer.sync_after_partition(&mut self.cx, facts);
+            // Gossip would bring back the others only one by one, and a load balancer would meanwhile send all traffic to
+            // the first.
+            self.dialer.sync_with(&mut self.cx, facts);
         }
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
         if let Some(exchange) = &mut self.keys.host_key_exchange {
@@ -257,6 +256,15 @@ impl Delegate for Serf {
         self.events.matches_digest(digest)
     }
 
+    fn cluster_time(&self, now: Time) -> u64 {
+        self.events.synced_time(now).unwrap_or(0)
+    }
+
+    fn heard_cluster_time(&mut self, now: Time, cluster_time: u64) {
+        self.cx.now = now;
+        self.events.handle_ack(&mut self.cx, cluster_time);
+    }
+
     fn ping_answered(&mut self, _now: Time, facts: &Facts, rtt: Duration, payload: &[u8]) {
         if self.cx.config.disable_coordinates {
             return;
@@ -375,8 +383,8 @@ impl Delegate for Serf {
         self.events.wants_older_events()
     }
 
-    fn event_floor(&self) -> u64 {
-        self.events.floor()
+    fn event_filter(&self) -> EventFilter {
+        self.events.filter()
     }
 
     fn skips_all_events(&self) -> bool {
@@ -384,7 +392,7 @@ impl Delegate for Serf {
     }
 
     fn needs_full_state(&self) -> bool {
-        !self.members.is_in_cluster() || self.events.is_catching_up()
+        !self.members.is_in_cluster() || !self.events.has_met_peer() || self.events.is_catching_up()
     }
 
     fn local_state(&self, with_older_events: bool) -> Vec<u8> {
@@ -403,26 +411,22 @@ impl Delegate for Serf {
         self.members.add_unknown_suspect(facts);
     }
 
-    fn peer_listed(&mut self, nodes: &[PushNodeState<'_>]) {
-        self.events.compare_installs(nodes);
-    }
-
     fn came_back(&mut self) {
         self.events.mark_peer_events_missed(self.cx.now);
         self.members.reset_own_join_time(&self.cx);
     }
 
-    fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool) {
-        self.merge_push_pull(now, state, ignore_old, false);
+    fn merge_state(&mut self, now: Time, state: &[u8], requests: JoinRequests) {
+        self.cx.now = now;
+        match self.decode_state(state) {
+            Ok((remote, flags)) => self.merge_push_pull(state, &remote, flags, requests),
+            Err(invalid) => self.cx.log_refusal(format_args!("{invalid}")),
+        }
     }
 
-    fn prepare_reply(&mut self, state: &[u8]) {
-        // A new peer skips the Lamport times below the clock in the reply, so it will not wait for the dropped events.
-        self.drop_events_that_predate_peer(state);
-    }
-
-    fn merge_request(&mut self, now: Time, state: &[u8]) {
-        self.merge_push_pull(now, state, false, true);
+    fn prepare_reply(&mut self, now: Time, state: &[u8], requests: JoinRequests) {
+        self.cx.now = now;
+        self.meet_before_reply(state, requests);
     }
 }
 
@@ -457,48 +461,24 @@ impl Serf {
         out
     }
 
-    /// Merges Serf's part of a peer's push/pull. `is_inbound` is true if the peer has started the push/pull,
-    /// and `ignore_old` if it answers a join that skips earlier user events.
-    fn merge_push_pull(&mut self, now: Time, state: &[u8], ignore_old: bool, is_inbound: bool) {
-        self.cx.now = now;
-        let remote = match SerfMessage::decode(state) {
-            Ok(SerfMessage::PushPull(remote)) => remote,
-            Ok(_) => {
-                self.cx.log_refusal(format_args!(
-                    "a push/pull whose user state has the wrong message type"
-                ));
-                return;
-            }
-            Err(error) => {
-                self.cx
-                    .log_refusal(format_args!("the user state of a push/pull: {error}"));
-                return;
-            }
-        };
-
-        // A clock in a push/pull is the sender's next stamp, so the highest time that the sender has seen is
-        // one lower.
-        let seen = |clock: u64| clock.saturating_sub(1);
-        let clocks = [
-            (&self.members.clock, seen(remote.ltime)),
-            (self.events.clock(), seen(remote.event_ltime)),
-            (&self.queries.clock, seen(remote.query_ltime)),
-        ];
-        if let Some((_, ltime)) = clocks.iter().find(|(clock, seen)| !clock.accepts(*seen)) {
-            self.cx
-                .log_refusal(format_args!("a push/pull with a clock at {ltime}: too far ahead"));
-            return;
-        }
-
-        self.drop_events_that_predate_peer(state);
-        self.members.clock.witness(seen(remote.ltime));
-        self.queries.clock.witness(seen(remote.query_ltime));
+    /// Merges Serf's part of a peer's push/pull. `remote` and `flags` are decoded from `state`.
+    fn merge_push_pull(
+        &mut self,
+        state: &[u8],
+        remote: &PushPullState<'_>,
+        flags: EventFlags,
+        requests: JoinRequests,
+    ) {
+        let now = self.cx.now;
+        self.meet(remote, flags, requests);
+        self.members.clock.witness(remote.ltime.saturating_sub(1));
+        self.queries.clock.witness(remote.query_ltime.saturating_sub(1));
         self.queries.sync_clocks(&mut self.cx);
 
         let is_first = !self.members.has_completed_push_pull();
         self.members.mark_push_pull_completed(&mut self.cx);
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
-        self.members.merge_intents(&mut self.cx, &remote);
+        self.members.merge_intents(&mut self.cx, remote);
 
         let failures = if self.cx.is_repair_enabled() {
             failures_in(state)
@@ -509,26 +489,17 @@ impl Serf {
         let mut failed = failures.iter().flatten();
         let has_failed_there = failed.any(|failure| self.cx.is_me(failure.name));
 
-        let EventFlags {
-            behind,
-            events_age: age,
-            ..
-        } = EventFlags::of(state);
         let predecessors = if self.cx.is_repair_enabled() {
             Predecessors::of(state, &remote.events)
         } else {
             Predecessors::default()
         };
         let peer = PeerState {
-            state: &remote,
+            state: remote,
             predecessors,
             is_full_state: Ranges::of(state) == Ranges::default(),
             lists_me: has_failed_there || remote.status_ltimes.iter().any(|(name, _)| self.cx.is_me(name)),
-            is_lone_member: ignore_old && self.is_from_lone_member(&remote),
-            events_age: (age > 0).then(|| Duration::from_millis(age)),
-            catch_up_ltime: (behind > 0).then_some(behind),
-            ignore_old,
-            is_inbound,
+            catch_up_ltime: (flags.behind > 0).then_some(flags.behind),
             is_first_push_pull: is_first,
             lists_me_as_failed: has_failed_there,
         };
@@ -549,38 +520,6 @@ impl Serf {
             self.members.reset_own_join_time(&self.cx);
         }
         self.dialer.fast_dial_until = self.events.up_to_date_peer_deadline(now);
-    }
-
-    /// Drops the waiting events that this node has already handled, if this is the state of its first peer, and that peer
-    /// is new and alone. A host runs no event from before its join.
-    fn drop_events_that_predate_peer(&mut self, state: &[u8]) {
-        if !self.events.has_handled_events_for_first_peer() {
-            return;
-        }
-        let Ok(SerfMessage::PushPull(remote)) = SerfMessage::decode(state) else {
-            return;
-        };
-
-        let ranges = Ranges::of(state);
-        let is_alone = if ranges == Ranges::default() {
-            let names = remote.status_ltimes.iter().map(|(name, _)| *name);
-            names.filter(|name| !self.cx.is_me(name)).count() == 1
-        } else {
-            ranges.event_floor == NO_EVENTS && !ranges.is_read_only
-        };
-        // A peer that has started from its snapshot reports that it is behind.
-        let is_new = remote.event_ltime <= 1 && EventFlags::of(state).behind == 0;
-        if is_alone && is_new {
-            self.events.drop_handled_early_events(&mut self.cx);
-        }
-    }
-
-    /// Returns true if this state lists no live member besides those that a user is joining again.
-    fn is_from_lone_member(&self, state: &PushPullState<'_>) -> bool {
-        let names = state.status_ltimes.iter().map(|(name, _)| *name);
-        let is_target = |name: &str| self.dialer.is_known_join_target(name);
-        let is_alive = |name: &&str| self.members.status_of(name) == Some(MemberStatus::Alive);
-        names.clone().any(is_target) && names.filter(is_alive).all(is_target)
     }
 
     /// Returns true if the peer has assigned jobs without this node, because it lists this node as failed or

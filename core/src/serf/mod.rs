@@ -13,12 +13,13 @@
 //! | store | the snapshot on disk, which receives [`Record`]s and supplies the next run's [`PersistedState`] |
 //! | intent | a gossiped announcement that a member joins or leaves |
 //! | gone | failed or left |
-//! | floor | the Lamport time below which events or queries are ignored |
+//! | floor | the Lamport time below which queries, or events without a later stamp, are ignored |
 //! | early event | a user event of this node that is queued until its first join |
 //! | user message | memberlist's message type that carries a Serf message |
 
 mod broadcasts;
 mod config;
+mod contact;
 mod context;
 mod delegate;
 mod events;
@@ -45,7 +46,7 @@ pub mod dial {
 
 pub use config::NodeConfig;
 #[doc(hidden)]
-pub use events::LastRun;
+pub use events::Startup;
 pub use events::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX, HELD_EVENT_BYTES_MAX};
 pub use join::Refusal;
 pub use keys::{MAX_OPEN_QUERIES, host_keys};
@@ -91,8 +92,6 @@ pub(crate) enum SwimRequest {
         id: JoinId,
         /// The nodes to dial.
         targets: Vec<Contact>,
-        /// True if user events from before the join are ignored.
-        ignore_old: bool,
     },
     /// Send a Serf message over TCP, because it is too large for a datagram.
     Stream {
@@ -171,6 +170,7 @@ impl Serf {
         overhead: usize,
         facts: Facts,
         persisted: &PersistedState,
+        startup: &Startup,
         now: Time,
     ) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
@@ -191,7 +191,7 @@ impl Serf {
 
         let mut serf = Serf {
             members,
-            events: UserEvents::new(&mut cx, persisted),
+            events: UserEvents::new(&mut cx, persisted, startup),
             queries: Queries::new(&mut cx, persisted),
             keys: Keys::default(),
             dialer,
@@ -206,10 +206,6 @@ impl Serf {
         &self.cx.config
     }
 
-    pub(crate) fn set_last_run(&mut self, last_run: LastRun) {
-        self.events.set_last_run(last_run);
-    }
-
     /// Queues user events until the first join, if the node expects one. See
     /// [`Endpoint::queue_events_until_joined`](crate::endpoint::Endpoint::queue_events_until_joined).
     pub(crate) fn queue_events_until_joined(&mut self, has_seeds: bool) {
@@ -222,10 +218,13 @@ impl Serf {
     /// each input, and before each new event.
     pub(crate) fn send_early_events(&mut self, now: Time) {
         self.cx.now = now;
+        self.resolve_doubt();
+        self.sync_after_doubt();
+
         // A leave drops the seeds.
         let has_hosts_to_join = self.cx.is_leaving || self.dialer.has_hosts_to_join();
         let progress = JoinProgress {
-            has_peer: self.members.is_in_cluster(),
+            has_peer: self.members.is_in_cluster() && self.events.has_met_peer(),
             // A node that has completed a push/pull and is still alone has joined its own address.
             is_first_node_of_cluster: !self.dialer.is_rejoining
                 && (self.is_seed() || self.members.has_completed_push_pull()),
@@ -234,16 +233,15 @@ impl Serf {
                 && !self.dialer.has_started_with_seeds,
             expects_peer: has_hosts_to_join || self.dialer.is_rejoining,
             has_attempt_ended: self.dialer.has_join_attempt_ended(),
-            gap_timeout: self.cx.config.profile.gap_timeout(self.members.len()),
         };
         let has_queued_events = self.events_awaiting_join_count() > 0;
         if has_queued_events {
-            // This can reveal a further gap, for which the queued events must wait too.
+            // The events that this node has missed come before its own.
             self.deliver_events();
         }
         self.events.update_join_progress(&self.cx, progress);
         if has_queued_events {
-            self.events.send_early_events(&mut self.cx);
+            self.events.send_early_events(&mut self.cx, self.members.len());
         }
     }
 
@@ -253,16 +251,14 @@ impl Serf {
         self.events.prepare_for_stop(now, is_recording);
         self.send_early_events(now);
         self.events.sent.flush(&mut self.cx);
+        if !is_recording {
+            self.events.release_own_events(now);
+        }
     }
 
     /// The number of user events that are queued until the first join.
     pub(crate) fn events_awaiting_join_count(&self) -> usize {
         self.events.events_awaiting_join_count()
-    }
-
-    /// The number of early events that were dropped, because they may not be meant for the current members.
-    pub(crate) fn dropped_early_event_count(&self) -> usize {
-        self.events.dropped_early_event_count()
     }
 
     pub(crate) fn own_facts(&self) -> &Facts {
@@ -347,13 +343,19 @@ impl Serf {
         self.cx.broadcasts.take_finished()
     }
 
-    /// Joins these nodes. The command is answered once each node has answered or failed.
+    /// Joins the nodes that a user has named, which may be another cluster. The command is answered once each node has
+    /// answered or failed.
     pub fn join(&mut self, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
+        self.events.handle_manual_join();
+        self.join_seeds(id, targets, ignore_old);
+    }
+
+    /// Like [`Serf::join`], for the configured seeds.
+    pub fn join_seeds(&mut self, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
         if !ignore_old {
             self.events.enable_replay();
         }
-        self.dialer
-            .join(&mut self.cx, &self.members, id, targets, ignore_old);
+        self.dialer.join(&mut self.cx, id, targets);
     }
 
     /// Starts a graceful leave; this node no longer refutes leave intents about itself. Returns true if
@@ -414,7 +416,8 @@ impl Serf {
     /// join. After an error, nothing has changed.
     pub fn user_event(&mut self, name: &str, payload: &[u8], coalesce: bool) -> Result<(), String> {
         self.deliver_events();
-        self.events.send(&mut self.cx, name, payload, coalesce)
+        self.events
+            .send(&mut self.cx, self.members.len(), name, payload, coalesce)
     }
 
     /// See [`Endpoint::set_receive_delay`](crate::endpoint::Endpoint::set_receive_delay).
@@ -541,7 +544,7 @@ impl Serf {
     /// and no snapshot records.
     pub(crate) fn install_members(&mut self, members: &Members) {
         self.members.install_prebuilt(members);
-        self.events.assume_joined();
+        self.events.assume_joined(self.cx.now);
     }
 
     /// The number of known members, including failed and left members.
@@ -659,9 +662,20 @@ impl Serf {
             member: self.members.clock.time(),
             event: self.events.clock().time(),
             query: self.queries.clock.time(),
-            event_floor: self.events.next_run_floor(&self.members),
+            event_floor: self.events.stored_floor(),
             query_floor: self.queries.floor(),
         }
+    }
+
+    /// The snapshot record of this install.
+    pub(crate) fn install_record(&self, now: Time) -> Record {
+        Record::Install(self.events.install_record(now))
+    }
+
+    /// Emits that record, which causes a commit.
+    pub(crate) fn record_install(&mut self, now: Time) {
+        let record = self.install_record(now);
+        self.cx.emit_record(|| record);
     }
 
     /// For each Lamport clock, one more than the time of the last message that this node has sent, or 0 if it

@@ -14,7 +14,7 @@ use crate::swim::gossip::packet::PacketBuilder;
 use crate::swim::gossip::queue::MessageSelection;
 use crate::swim::members::{Facts, Record, State};
 use crate::time::Time;
-use crate::wire::PushNodeState;
+use crate::wire::EventFilter;
 
 /// Identifies an exchange over a stream that this node has begun, until its result is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,6 +37,15 @@ pub struct Contact {
 /// Identifies a join until it ends. The delegate chooses the id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JoinId(pub u64);
+
+/// When the push/pull requests of this node's joins were sent, of those that were under way when a peer's state arrived.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct JoinRequests {
+    /// The request to which that state is the reply.
+    pub answered: Option<Time>,
+    /// The oldest other request. Its target may have listed this node since then.
+    pub oldest_unanswered: Option<Time>,
+}
 
 /// The layer above SWIM. Its methods are called while the SWIM layer handles an input.
 pub trait Delegate {
@@ -127,6 +136,12 @@ pub trait Delegate {
     fn write_digest(&self, out: &mut Vec<u8>);
     /// Returns true if a peer with this digest has the same state as this node, as far as the digest shows.
     fn agrees(&self, digest: &[u8]) -> bool;
+    /// The time for an ack, in the delegate's own unit; 0 if it has none to announce.
+    fn cluster_time(&self, _now: Time) -> u64 {
+        0
+    }
+    /// Called with the time in the ack of a probe.
+    fn heard_cluster_time(&mut self, _now: Time, _cluster_time: u64) {}
     /// Called when a direct ping was answered in time.
     fn ping_answered(&mut self, now: Time, facts: &Facts, rtt: Duration, payload: &[u8]);
     /// The expected time of a round trip to a node, or `None` if it is not known.
@@ -163,9 +178,9 @@ pub trait Delegate {
     fn requests_older_events(&self) -> bool {
         false
     }
-    /// The Lamport time before which the delegate ignores user events.
-    fn event_floor(&self) -> u64 {
-        0
+    /// The user events that the delegate keeps.
+    fn event_filter(&self) -> EventFilter {
+        EventFilter::default()
     }
     /// Returns true if the delegate has no user events, and will skip all that its first peer has.
     #[doc(hidden)]
@@ -179,8 +194,8 @@ pub trait Delegate {
     }
     /// The state of the delegate, for a push/pull.
     fn local_state(&self, with_older_events: bool) -> Vec<u8>;
-    /// Like [`Delegate::local_state`], but including the events restored from the snapshot, which this node
-    /// does not send to peers yet; `None` if there are none. A peer probably has the same events. Only
+    /// Like [`Delegate::local_state`], but including the events that this node does not send to peers while
+    /// it may be in another cluster; `None` at other times. A peer probably has the same events. Only
     /// digests of this state may leave the node.
     #[doc(hidden)]
     fn state_with_withheld_events(&self) -> Option<Vec<u8>> {
@@ -191,23 +206,14 @@ pub trait Delegate {
     fn event_bytes(&self) -> usize {
         0
     }
-    /// Called with the peer's part of a push/pull. `ignore_old` is true if the push/pull is a join of this
-    /// node that ignores older events.
-    fn merge_state(&mut self, now: Time, state: &[u8], ignore_old: bool);
+    /// Called with the peer's part of a push/pull.
+    fn merge_state(&mut self, now: Time, state: &[u8], requests: JoinRequests);
     /// Called with the peer's part of a push/pull that it has started, before this node encodes its reply.
     #[doc(hidden)]
-    fn prepare_reply(&mut self, _state: &[u8]) {}
-    /// Like [`Delegate::merge_state`], for a push/pull that the peer has started.
-    #[doc(hidden)]
-    fn merge_request(&mut self, now: Time, state: &[u8]) {
-        self.merge_state(now, state, false);
-    }
+    fn prepare_reply(&mut self, _now: Time, _state: &[u8], _requests: JoinRequests) {}
     /// Called when a push/pull lists a suspect that this node does not know and will not add. The user state
     /// of that push/pull is merged next.
     fn unknown_suspect(&mut self, _facts: Facts) {}
-    /// Called with the member list of a push/pull, as the peer has sent it. The user state of that push/pull is merged
-    /// next.
-    fn peer_listed(&mut self, _nodes: &[PushNodeState<'_>]) {}
     /// Called when this node has joined a peer that listed it as dead or left, or did not know it.
     fn came_back(&mut self);
 }
@@ -258,7 +264,7 @@ pub(crate) struct RecordingDelegate {
     pub remembered: Vec<String>,
     pub user_state: Vec<u8>,
     pub state_with_withheld_events: Option<Vec<u8>>,
-    pub event_floor: u64,
+    pub event_filter: EventFilter,
     pub event_bytes: usize,
     pub skips_all_events: bool,
     pub accepts_range_digests: bool,
@@ -359,7 +365,7 @@ impl Delegate for RecordingDelegate {
     fn local_state(&self, _: bool) -> Vec<u8> {
         self.user_state.clone()
     }
-    fn merge_state(&mut self, _: Time, state: &[u8], _: bool) {
+    fn merge_state(&mut self, _: Time, state: &[u8], _: JoinRequests) {
         self.merged_states.push(state.to_vec());
     }
     fn came_back(&mut self) {
@@ -380,8 +386,8 @@ impl Delegate for RecordingDelegate {
     fn state_with_withheld_events(&self) -> Option<Vec<u8>> {
         self.state_with_withheld_events.clone()
     }
-    fn event_floor(&self) -> u64 {
-        self.event_floor
+    fn event_filter(&self) -> EventFilter {
+        self.event_filter
     }
     fn skips_all_events(&self) -> bool {
         self.skips_all_events

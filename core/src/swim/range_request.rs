@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use super::members::Record;
+use crate::wire::EventFilter;
 use crate::wire::contents::Layout;
 
 /// A request that waits for its reply.
@@ -11,8 +12,8 @@ pub struct Request {
     pub(super) to: SocketAddr,
     pub(super) expected: List,
     pub(super) layout: Layout,
-    /// The digests cover no events before this Lamport time.
-    pub(super) event_floor: u64,
+    /// The digests cover only the events that pass this filter.
+    pub(super) event_filter: EventFilter,
     /// The hash of this node's entries in the request. `None` if the request is read-only.
     pub(super) announced: Option<u64>,
     pub(super) round: u32,
@@ -24,9 +25,6 @@ pub(super) struct List {
     pub(super) nodes: Vec<Record>,
     /// The encoded state of the delegate.
     pub(super) state: Vec<u8>,
-    /// True if `state` includes events restored from the snapshot, which this node does not send to peers
-    /// yet.
-    pub(super) has_withheld_events: bool,
     /// The members from before the last restart that are not in `nodes` yet, each with the Lamport time of
     /// its last intent.
     pub(super) unmet: Vec<(Record, u64)>,

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use super::previous::Predecessors;
 use super::ranges::{DIGEST_LEN, RANGES_MAX, Ranges};
 use super::{
-    EventFlags, PushNodeState, PushPull, PushPullState, SerfMessage, UserEvents, WireFailure, add_failures,
-    failures_in,
+    EventFilter, EventFlags, PushNodeState, PushPull, PushPullState, SerfMessage, UserEvents, WireFailure,
+    add_failures, failures_in,
 };
 use crate::hash::WordHash;
 
@@ -150,13 +150,11 @@ impl<'a> Contents<'a> {
         self.nodes.push(node);
     }
 
-    /// Adds the entries of `other`, but not its clocks.
-    pub(crate) fn extend(&mut self, other: Contents<'a>) {
+    /// Adds the entries of `other` about members.
+    pub(crate) fn add_members_of(&mut self, other: Contents<'a>) {
         self.nodes.extend(other.nodes);
         self.serf.status_ltimes.extend(other.serf.status_ltimes);
         self.serf.left_members.extend(other.serf.left_members);
-        self.serf.events.extend(other.serf.events);
-        self.predecessors.extend(other.predecessors);
         if let Some(failures) = &mut self.failures {
             failures.extend(other.failures.into_iter().flatten());
         }
@@ -183,7 +181,27 @@ impl<'a> Contents<'a> {
         self.retain_events(|ltime| keep(Subject::Events(ltime)));
     }
 
-    pub(crate) fn retain_events(&mut self, keep: impl Fn(u64) -> bool) {
+    /// Keeps the events that pass a host's filter.
+    pub(crate) fn filter_events(&mut self, filter: EventFilter) {
+        let mut predecessors = Predecessors::default();
+        for slot in self.serf.events.iter_mut().flatten() {
+            for (index, event) in std::mem::take(&mut slot.events).into_iter().enumerate() {
+                if !filter.passes(slot.ltime, event.senders_stamp()) {
+                    continue;
+                }
+                if let Some(previous) = self.predecessors.get(slot.ltime, index) {
+                    predecessors.insert(slot.ltime, slot.events.len(), previous);
+                }
+                slot.events.push(event);
+            }
+        }
+        self.predecessors = predecessors;
+
+        let is_kept = |slot: &UserEvents<'_>| slot.ltime >= filter.floor || !slot.events.is_empty();
+        self.serf.events.retain(|slot| slot.as_ref().is_some_and(is_kept));
+    }
+
+    fn retain_events(&mut self, keep: impl Fn(u64) -> bool) {
         let is_kept = |slot: &Option<UserEvents<'_>>| slot.as_ref().is_some_and(|slot| keep(slot.ltime));
         self.serf.events.retain(is_kept);
         self.predecessors.retain(keep);
@@ -271,7 +289,8 @@ impl<'a> Contents<'a> {
                 let name = event.name.as_bytes();
                 let payload = event.payload;
                 let hash = WordHash::new(4).word(slot.ltime).bytes(name).bytes(payload);
-                let size = name.len() + payload.len() + ENTRY_OVERHEAD;
+                let hash = hash.word(event.senders_stamp().unwrap_or(0));
+                let size = name.len() + payload.len() + event.sender.len() + ENTRY_OVERHEAD;
                 each(Subject::Events(slot.ltime), hash.finish(), size);
             }
         }

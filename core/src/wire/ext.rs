@@ -8,10 +8,10 @@
 //! | the identity of a key rotation | fields of a key request | [`rotation`](crate::rotation) |
 //! | exchange of host keys | flag and payload of the query `_serf_ping` | the Serf layer |
 //! | request for a recovery token | stream that is encrypted with a ticket | the endpoint |
-//! | digest and turn | fields of an ack | the failure detector |
+//! | digest, cluster time and turn | fields of an ack | the failure detector |
 //! | `Reached` of an alive message, `Refused` of a suspicion | fields | the failure detector |
-//! | `OlderEvents`, `EventsAge`, `Behind`, and the failed members | fields of Serf's state in a push/pull | the Serf layer |
-//! | `P`: the sender's previous event | field of a user event | the Serf layer |
+//! | `OlderEvents`, `Install`, `Behind`, and the failed members | fields of Serf's state in a push/pull | the Serf layer |
+//! | `S`, `T` and `P`: the sender, its stamp and its previous event | fields of a user event | the Serf layer |
 //! | `fyrd-gateway`, `fyrd-guest`, `fyrd-inside` | tags | the path layer |
 //! | [`InstallId`](super::InstallId) | bytes after the tags | the Serf layer |
 //! | `unready`, `drain` | tags | the runtime |

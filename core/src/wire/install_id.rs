@@ -3,7 +3,7 @@
 use super::tags::{META_MAX, TAGS, bytes_after_tags};
 
 /// A random number that identifies a member's snapshot. It stays the same over restarts, and changes when the host gets
-/// a new disk. So it tells a member from a reinstalled host with the same name.
+/// a new disk. So it tells a member from a reinstalled host with the same name. Fyrd 0.2.0 needs it to catch up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InstallId(pub u64);
 

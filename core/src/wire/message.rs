@@ -55,9 +55,11 @@ table! {
     /// The answer to a [`Ping`].
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Ack<'a>, "ack", kind::ACK {
+        /// The sender's cluster time, or 0 until it has compared that with a peer's. Serf skips the field.
+        4 Clock: OmitEmpty<Plain> => pub cluster_time: u64,
         /// A digest of the sender's members and events (docs/internals/protocol.md#a15-probe-cycle), or empty. Serf
-        /// skips the field.
-        2 Digest: OmitEmpty<Plain> => pub digest: &'a [u8],
+        /// and Fyrd 0.2.0 skip the field.
+        2 Hash: OmitEmpty<Plain> => pub digest: &'a [u8],
         /// The payload of the layer above: Serf's network coordinate. An empty payload is the same as nil.
         1 Payload: OrNil<Plain> => pub payload: &'a [u8],
         /// The sequence number of the ping.

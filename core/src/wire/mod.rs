@@ -22,6 +22,7 @@ mod failures;
 mod filter;
 mod forms;
 mod install_id;
+mod install_state;
 mod kind;
 mod label;
 mod lzw;
@@ -57,6 +58,8 @@ pub(crate) use failures::{WireFailure, add_failures, failures_in};
 pub use filter::Filter;
 pub use forms::PEER_NAME_MAX;
 pub use install_id::InstallId;
+pub(crate) use install_state::InstallState;
+pub use install_state::{FOUNDED_MAX, Founded};
 pub(crate) use label::is_reply_type;
 pub use label::{LABEL_MAX, StreamPrefix, put_label, split_label};
 pub use lzw::deflate;
@@ -71,7 +74,7 @@ pub use serf::{
 pub(crate) use serf::{is_query_response, non_utf8_event_ltime};
 pub(crate) use serf_state::EventFlags;
 pub use serf_state::{
-    PUSH_PULL_NODES_MAX, PushPullState, RING_EVENTS_MAX, RingEvent, UserEvents, WireMember,
+    EventFilter, PUSH_PULL_NODES_MAX, PushPullState, RING_EVENTS_MAX, RingEvent, UserEvents, WireMember,
 };
 pub use stream::{
     STREAM_INFLATE_FLOOR, STREAM_INFLATE_RATIO_MAX, STREAM_MESSAGE_MAX, StreamDecoder, decode_stream,

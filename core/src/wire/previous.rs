@@ -137,10 +137,6 @@ impl Predecessors {
         self.0.insert((ltime, index), previous);
     }
 
-    pub fn extend(&mut self, other: Predecessors) {
-        self.0.extend(other.0);
-    }
-
     pub fn retain(&mut self, keep: impl Fn(u64) -> bool) {
         self.0.retain(|(ltime, _), _| keep(*ltime));
     }

@@ -1,14 +1,12 @@
-//! The field `Ranges` of a push/pull, with which two Fyrd agents exchange only the ranges whose digests differ
+//! The field `Sums` of a push/pull, with which two Fyrd agents exchange only the ranges whose digests differ
 //! (docs/internals/protocol.md#a27-range-digests).
 
-use super::serf_state::add_field;
+use super::serf_state::{EventFilter, add_field};
 use crate::msgpack::{AtMost, Nested, OmitEmpty, Plain, Reader, table};
 
-/// The event floor of a request that wants no events.
-pub(crate) const NO_EVENTS: u64 = u64::MAX;
-
-/// The payload of a stream ping's ack if its sender accepts range digests.
-pub(crate) const ACCEPTS_RANGES: &[u8] = b"R";
+/// The payload of a stream ping's ack if its sender accepts range digests. Fyrd 0.2.0 has another, because its
+/// digests do not cover stamps.
+pub(crate) const ACCEPTS_RANGES: &[u8] = b"S";
 
 /// The highest number of ranges in one push/pull.
 pub(crate) const RANGES_MAX: usize = 1 << 16;
@@ -29,7 +27,7 @@ table! {
         0 Digests: OmitEmpty<AtMost<{ RANGES_MAX * DIGEST_LEN }>> => pub(crate) digests: &'a [u8],
         /// The number of ranges of events.
         1 Events: OmitEmpty<Plain> => pub(crate) event_ranges: u32,
-        /// The sender ignores events before this Lamport time.
+        /// The sender keeps the events from this Lamport time on.
         2 Floor: OmitEmpty<Plain> => pub(crate) event_floor: u64,
         /// True if the push/pull gets no reply.
         3 Last: OmitEmpty<Plain> => pub(crate) is_last: bool,
@@ -37,6 +35,8 @@ table! {
         4 Own: OmitEmpty<Plain> => pub(crate) own: u32,
         /// True if the receiver must merge nothing.
         5 ReadOnly: OmitEmpty<Plain> => pub(crate) is_read_only: bool,
+        /// The sender also keeps the events that are stamped after this cluster time.
+        7 Since: OmitEmpty<Plain> => pub(crate) since: u64,
         /// One byte for each range.
         6 Verdicts: OmitEmpty<AtMost<RANGES_MAX>> => pub(crate) verdicts: &'a [u8],
     }
@@ -45,7 +45,7 @@ table! {
 table! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     struct State<'a>, "serf push/pull" {
-        8 Ranges: OmitEmpty<Nested> => ranges: Ranges<'a>,
+        8 Sums: OmitEmpty<Nested> => ranges: Ranges<'a>,
     }
 }
 
@@ -54,6 +54,14 @@ impl<'a> Ranges<'a> {
     pub(crate) fn of(state: &'a [u8]) -> Ranges<'a> {
         let mut reader = Reader::new(state.get(1..).unwrap_or_default());
         reader.table::<State<'_>>().unwrap_or_default().ranges
+    }
+
+    /// The events that the sender keeps.
+    pub(crate) fn event_filter(&self) -> EventFilter {
+        EventFilter {
+            floor: self.event_floor,
+            since: self.since,
+        }
     }
 
     pub(crate) fn add_to(self, state: &mut Vec<u8>) {

@@ -130,6 +130,10 @@ table! {
         1 Name: Plain => pub name: &'a str,
         /// The payload. An empty payload is the same as nil.
         2 Payload: OrNil<Plain> => pub payload: &'a [u8],
+        /// The sender's name, or empty if the stamp is a guess. Serf skips the field, and passes it on in gossip.
+        5 S: OmitEmpty<Name> => pub sender: &'a str,
+        /// The cluster time at which the event was accepted, or 0. Serf treats it like the sender.
+        6 T: OmitEmpty<Plain> => pub stamp: u64,
     }
 }
 

@@ -2,6 +2,7 @@
 //! (docs/internals/protocol.md#b4-state-in-a-pushpull).
 
 use super::forms::{Address, Name, PEER_NAME_MAX};
+use super::install_state::InstallState;
 use super::kind::serf as kind;
 use super::tags::TAGS_MAX;
 use crate::msgpack::{
@@ -46,8 +47,8 @@ table! {
     pub(crate) struct EventFlags, "serf push/pull" {
         /// While the sender may lack events after a restart: the highest restored event clock that it knows. Otherwise 0.
         10 Behind: OmitEmpty<Plain> => pub(crate) behind: u64,
-        /// A lower bound for the milliseconds since the first user event in the sender's cluster; 0 if it has had none.
-        9 EventsAge: OmitEmpty<Plain> => pub(crate) events_age: u64,
+        /// The sender's cluster time, and what identifies its cluster.
+        12 Install: OmitEmpty<Nested> => pub(crate) install: InstallState,
         /// True if the answer should also have user events from before the ring.
         6 OlderEvents: OmitEmpty<Plain> => pub(crate) older_events: bool,
     }
@@ -98,6 +99,37 @@ table! {
         0 Name: Plain => pub name: &'a str,
         /// The payload. An empty payload is the same as nil.
         1 Payload: OrNil<Plain> => pub payload: &'a [u8],
+        /// The sender's name, or empty if the stamp is a guess. Serf drops the field.
+        2 S: OmitEmpty<Name> => pub sender: &'a str,
+        /// The cluster time at which the event was accepted, or 0. Serf drops the field.
+        3 T: OmitEmpty<Plain> => pub stamp: u64,
+    }
+}
+
+impl RingEvent<'_> {
+    /// The stamp, unless it is a guess. Hosts guess differently, so no digest covers a guess.
+    pub(crate) fn senders_stamp(&self) -> Option<u64> {
+        (!self.sender.is_empty() && self.stamp != 0).then_some(self.stamp)
+    }
+}
+
+/// The user events that a host keeps: those from a Lamport time on, and those stamped after a cluster time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    pub(crate) floor: u64,
+    pub(crate) since: u64,
+}
+
+impl EventFilter {
+    /// The filter that no event passes.
+    pub(crate) const NONE: EventFilter = EventFilter {
+        floor: u64::MAX,
+        since: u64::MAX,
+    };
+
+    /// Returns true if an event with this Lamport time, and this stamp from its sender, passes.
+    pub(crate) fn passes(self, ltime: u64, senders_stamp: Option<u64>) -> bool {
+        ltime >= self.floor || senders_stamp.is_some_and(|stamp| stamp > self.since)
     }
 }
 
@@ -283,7 +315,11 @@ mod tests {
         assert_eq!((EventFlags::of(&bytes), &bytes), (EventFlags::default(), &plain));
         let flags = EventFlags {
             behind: 3,
-            events_age: 5,
+            install: InstallState {
+                founded: [2, 1].into_iter().collect(),
+                time: 5,
+                ..InstallState::default()
+            },
             older_events: true,
         };
         flags.add_to(&mut bytes);

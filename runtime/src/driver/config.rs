@@ -9,9 +9,9 @@ use crate::address::local::Scope;
 use crate::clock;
 use crate::members::list_trust::PeerSearch;
 use crate::problem::Problem;
-use crate::snapshot::Restored;
+use crate::snapshot::{Restored, SeedsHash};
 use fyrd_core::endpoint::{Config, Endpoint};
-use fyrd_core::serf::LastRun;
+use fyrd_core::serf::Startup;
 
 /// The configuration of a driver.
 #[derive(Debug)]
@@ -29,6 +29,8 @@ pub struct DriverConfig {
     pub restored: Restored,
     /// True if the configuration names members to join.
     pub has_seeds: bool,
+    /// Identifies those members. With others than in the last run, the host may have been moved to another cluster.
+    pub seeds_hash: SeedsHash,
     /// True if members are discovered with mDNS.
     pub uses_mdns: bool,
 }
@@ -43,6 +45,7 @@ impl DriverConfig {
             watched_addresses: None,
             restored: Restored::default(),
             has_seeds: false,
+            seeds_hash: SeedsHash::NONE,
             uses_mdns: false,
         }
     }
@@ -83,11 +86,11 @@ impl DriverConfig {
     /// Creates the endpoint, and moves the keyring and the restored state into it. `bound` is the address of the
     /// sockets.
     pub(super) fn create_endpoint(&mut self, bound: SocketAddr) -> Result<Endpoint, Problem> {
-        let last_run = self.last_run();
+        let startup = self.startup();
         let keyring = self.endpoint.keyring.take();
         let mut config = self.endpoint.clone().with_keyring(keyring);
         config.bind_address = Some(bound);
-        config.last_run = last_run;
+        config.startup = startup;
         config.node.memory = std::mem::take(&mut self.restored.memory);
         config.node.left = self.restored.left;
         config.node.rejoin_after_leave = self.restored.rejoins;
@@ -96,18 +99,19 @@ impl DriverConfig {
         Endpoint::new(config, clock::now()).map_err(|error| error.to_string().into())
     }
 
-    fn last_run(&self) -> LastRun {
+    fn startup(&self) -> Startup {
         let restored = &self.restored;
         let is_encrypted = self.endpoint.is_encrypted();
         let had_other_key = restored.had_other_key(self.endpoint.keyring.as_ref());
         // If the last run had no key and this one still accepts plaintext, both belong to the same cluster.
         let was_plain = !is_encrypted && !restored.had_other_key(None);
 
-        LastRun {
-            // A host with a cloned snapshot discards the stored events now, because its next run will treat
-            // the snapshot as its own.
-            has_other_key: (had_other_key && !was_plain) || restored.is_foreign,
-            has_same_key: is_encrypted && restored.key.is_some() && !had_other_key,
+        Startup {
+            time_of_day: Some(clock::to_unix(clock::now())),
+            last_write: restored.last_write,
+            seeds_hash: self.seeds_hash.get(),
+            has_other_key: had_other_key && !was_plain,
+            was_stopped: restored.stopped,
             former_members: restored.former_members.clone(),
         }
     }

@@ -14,7 +14,7 @@ use fyrd_core::endpoint::{Link, LinkEvent, Output, Rejection};
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::envelope::{Unopened, Unreadable};
 use fyrd_core::node::Effect;
-use fyrd_core::node::memory::{MemberRecord, Record};
+use fyrd_core::node::memory::{InstallRecord, MemberRecord, Record};
 use fyrd_core::serf::Event;
 
 impl Driver {
@@ -247,6 +247,10 @@ fn with_unix_time(record: Record) -> Record {
         Record::Member(member) => Record::Member(MemberRecord {
             since: clock::to_unix(member.since),
             ..member
+        }),
+        Record::Install(install) => Record::Install(InstallRecord {
+            recorded_at: clock::to_unix(install.recorded_at),
+            ..install
         }),
         record => record,
     }

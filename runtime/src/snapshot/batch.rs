@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 use super::leave::SeedsHash;
 use super::runs::{Run, RunId};
-use fyrd_core::node::memory::{EarlyEvent, Marks, MemberRecord, PersistedState, Record, SeenEvent};
+use fyrd_core::node::memory::{
+    EarlyEvent, InstallRecord, Marks, MemberRecord, PersistedState, Record, SeenEvent,
+};
 
 /// Changes that are written to the store atomically.
 #[derive(Clone, Debug, Default)]
@@ -34,6 +36,8 @@ pub(super) struct Batch {
     pub key: Option<NonZeroU64>,
     /// True if the node sends encrypted messages. `None` keeps the stored value.
     pub encrypts: Option<bool>,
+    /// When the node joined, and which cluster. `None` keeps the stored value.
+    pub install: Option<InstallRecord>,
 }
 
 /// The changes to the seen events or queries of one Lamport time.
@@ -49,6 +53,7 @@ impl Batch {
     pub fn of(persisted: PersistedState) -> Self {
         let mut batch = Batch {
             marks: persisted.marks,
+            install: persisted.install,
             ..Batch::default()
         };
         let members = persisted.members.into_iter().map(Record::Member);
@@ -82,6 +87,7 @@ impl Batch {
             Record::ForgetEarlyEvent(number) => {
                 self.early_events.insert(number, None);
             }
+            Record::Install(install) => self.install = Some(install),
             Record::ForgetEvents(ltime) => {
                 let seen = BTreeMap::new();
                 self.events.insert(

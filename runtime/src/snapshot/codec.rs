@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | `members` | name | a member |
 //! | `seen` | `e`, Lamport time u64, place u32, part u16 | part of: name length u16, name, payload |
+//! | `seen` | `e`, Lamport time u64, place u32, `o` | the event's origin: stamp u64, role u8, sender with a u16 length prefix |
 //! | `seen` | `q`, Lamport time u64, ID u32 | nothing |
 //! | `runs` | number u64, part u16 | part of a [`Run`], or of an [event that waits for the join](early_events) |
 //! | `clocks` | `now` | a [`Checkpoint`] |
@@ -19,7 +20,8 @@
 //! A member is: incarnation u32, status u8, status time u64, since u64 (ns since the Unix epoch), port u16,
 //! versions (6 bytes), address with a u8 length prefix, tags with a u16 length prefix.
 //!
-//! An event's *place* is its index among the events with the same Lamport time.
+//! An event's *place* is its index among the events with the same Lamport time. Its origin is an entry of its own, because
+//! Fyrd 0.2.0 reads the payload to the end of the parts.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -27,12 +29,12 @@ use std::sync::Arc;
 
 use super::batch::Batch;
 use super::cursor::Cursor;
-use super::early_events;
 use super::leave::SeedsHash;
 use super::runs::{Run, RunId};
+use super::{early_events, install};
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::MAX_INCARNATION;
-use fyrd_core::node::memory::{Marks, MemberRecord, SeenEvent};
+use fyrd_core::node::memory::{EventRole, InstallRecord, Marks, MemberRecord, SeenEvent};
 use fyrd_core::serf::lamport::MAX_LTIME;
 use fyrd_core::serf::{MemberStatus, QueryKey};
 use fyrd_core::swim::members::Facts;
@@ -50,6 +52,8 @@ const RUN_ID_LIMIT: u64 = 1 << 63;
 
 /// The first byte in the keys of events.
 const EVENT_PREFIX: u8 = b'e';
+/// The last byte in the key of an event's origin.
+const ORIGIN_SUFFIX: u8 = b'o';
 /// The first byte in the keys of queries.
 const QUERY_PREFIX: u8 = b'q';
 
@@ -75,7 +79,7 @@ pub(super) fn changes(batch: &Batch) -> impl Iterator<Item = Change> {
 
     let events = batch.events.values().flat_map(|slot| slot.seen.values());
     let events = events
-        .flat_map(encode_event)
+        .flat_map(|event| encode_event(event).into_iter().chain([encode_origin(event)]))
         .map(|(key, part)| (SEEN_TREE, key, Some(part)));
 
     let queries = batch.queries.iter().flat_map(|(ltime, slot)| {
@@ -88,7 +92,9 @@ pub(super) fn changes(batch: &Batch) -> impl Iterator<Item = Change> {
         .iter()
         .filter_map(|(id, run)| Some(encode_run(*id, run.as_ref()?)));
     let early = batch.early_events.values().flatten();
-    let early = early.map(|event| split_entry(early_events::id(event.number), &early_events::encode(event)));
+    let early = early
+        .flat_map(early_events::entries)
+        .map(|(id, whole)| split_entry(id, &whole));
     let runs = runs
         .chain(early)
         .flatten()
@@ -139,6 +145,8 @@ pub(super) struct Checkpoint {
     /// True if the node sends encrypted messages; `None` if that is not recorded. It is stored as 0 for `None`, 1 for false,
     /// and 2 for true.
     pub encrypts: Option<bool>,
+    /// When the node joined, and which cluster; `None` if an older release wrote the checkpoint.
+    pub install: Option<InstallRecord>,
 }
 
 impl Checkpoint {
@@ -309,6 +317,55 @@ fn encode_event(event: &SeenEvent) -> Vec<(Vec<u8>, Vec<u8>)> {
         .collect()
 }
 
+fn encode_origin(event: &SeenEvent) -> (Vec<u8>, Vec<u8>) {
+    let mut key = seen_key(EVENT_PREFIX, event.ltime, event.place);
+    key.push(ORIGIN_SUFFIX);
+
+    let sender = event.sender.as_deref().unwrap_or_default();
+    let mut value = event.stamp.to_be_bytes().to_vec();
+    value.push(role_code(event.role));
+    value.extend((sender.len() as u16).to_be_bytes());
+    value.extend(sender.as_bytes());
+    (key, value)
+}
+
+fn role_code(role: EventRole) -> u8 {
+    match role {
+        EventRole::Received => 0,
+        EventRole::Withheld => 1,
+        EventRole::Sent => 2,
+        EventRole::SentUnhandled => 3,
+    }
+}
+
+/// Decodes the key of an event's origin: the Lamport time, and the event's index within that time.
+pub(super) fn decode_origin_key(key: &[u8]) -> Option<(u64, u32)> {
+    let mut fields = Cursor(key);
+    let kind = fields.u8()?;
+    let ltime = fields.u64()?;
+    let place = fields.u32()?;
+    (kind == EVENT_PREFIX && fields.0 == [ORIGIN_SUFFIX]).then_some((ltime, place))
+}
+
+/// Adds its origin to a decoded event. Returns `None` if the bytes are invalid.
+pub(super) fn decode_origin(event: SeenEvent, value: &[u8]) -> Option<SeenEvent> {
+    use EventRole::*;
+    let mut fields = Cursor(value);
+    let stamp = fields.u64().filter(|it| is_plausible_ltime(*it))?;
+    let code = fields.u8()?;
+    let role = [Received, Withheld, Sent, SentUnhandled]
+        .into_iter()
+        .find(|role| role_code(*role) == code)?;
+    let len = fields.u16()?;
+    let sender = decode_name(fields.bytes(len.into())?)?;
+    Some(SeenEvent {
+        stamp,
+        sender: (!sender.is_empty()).then(|| sender.into()),
+        role,
+        ..event
+    })
+}
+
 /// Decodes the key of an event's part: the Lamport time, the event's index within that time, and the part's
 /// number.
 pub(super) fn decode_event_key(key: &[u8]) -> Option<(u64, u32, u16)> {
@@ -331,6 +388,7 @@ pub(super) fn decode_event(ltime: u64, place: u32, whole: &[u8]) -> Option<SeenE
         place,
         name,
         payload: fields.0.into(),
+        ..SeenEvent::default()
     })
 }
 
@@ -398,11 +456,13 @@ pub(super) fn encode_checkpoint(checkpoint: &Checkpoint) -> Vec<u8> {
         runs,
         ..
     } = checkpoint;
+    // Older releases have one floor for both purposes.
+    let join_floor = checkpoint.install.map_or(0, |install| install.floor);
     let clocks = [
         marks.member,
         marks.event,
         marks.query,
-        marks.event_floor,
+        marks.event_floor.max(join_floor),
         marks.query_floor,
     ];
     let sums = [members, seen].map(|sum| [sum.count, sum.bytes, sum.checksums]);
@@ -411,7 +471,11 @@ pub(super) fn encode_checkpoint(checkpoint: &Checkpoint) -> Vec<u8> {
     let numbers = numbers.chain([runs.count, runs.bytes, runs.checksums]);
     let optional = [checkpoint.key, checkpoint.stop.map(|seeds| seeds.0)];
     let numbers = numbers.chain(optional.map(|number| number.map_or(0, u64::from)));
-    let numbers = numbers.chain(checkpoint.encrypts.map(|encrypts| 1 + u64::from(encrypts)));
+    let numbers = numbers.chain([checkpoint.encrypts.map_or(0, |encrypts| 1 + u64::from(encrypts))]);
+    let install = checkpoint
+        .install
+        .map(|record| install::encode(&record, marks.event_floor));
+    let numbers = numbers.chain(install.into_iter().flatten());
 
     let mut out = marks.incarnation.to_be_bytes().to_vec();
     for number in numbers {
@@ -442,7 +506,7 @@ pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
             checksums: fields.u64()?,
         })
     };
-    Some(Checkpoint {
+    let mut checkpoint = Checkpoint {
         marks,
         written,
         members: sum(&mut fields)?,
@@ -456,7 +520,14 @@ pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
         key: fields.u64().and_then(NonZeroU64::new),
         stop: fields.u64().and_then(NonZeroU64::new).map(SeedsHash),
         encrypts: fields.u64().filter(|code| *code > 0).map(|code| code > 1),
-    })
+        install: None,
+    };
+
+    if let Some((install, event_floor)) = install::decode(&mut fields) {
+        checkpoint.install = Some(install);
+        checkpoint.marks.event_floor = event_floor;
+    }
+    Some(checkpoint)
 }
 
 #[cfg(test)]
@@ -524,6 +595,7 @@ mod tests {
                 place: 3,
                 name: "deploy".into(),
                 payload: vec![4; len].into(),
+                ..SeenEvent::default()
             };
 
             let parts = encode_event(&event);
@@ -617,6 +689,7 @@ mod tests {
             key: None,
             stop: None,
             encrypts: None,
+            install: None,
         };
 
         let with_key = Checkpoint {
@@ -640,7 +713,7 @@ mod tests {
         }
 
         let mut value = encode_checkpoint(&with_key);
-        value.truncate(value.len() - 8);
+        value.truncate(value.len() - 16);
         assert_eq!(decode_checkpoint(&value), Some(with_key));
         value.truncate(value.len() - 8);
         assert_eq!(decode_checkpoint(&value), Some(checkpoint));

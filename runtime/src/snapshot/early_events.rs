@@ -1,26 +1,53 @@
 //! The format of the user events that wait for the node's join.
 //!
-//! They are entries of the tree `runs`, with ids that no handler run has. Fyrd 0.1.24 removes them as damaged runs, so
-//! they cannot reappear long after a downgrade. The joined parts of an entry are: flags u8, name length u16, name,
-//! payload.
+//! They are entries of the tree `runs`, with ids that no handler run has. The joined parts of an entry are: flags u8, name
+//! length u16, name, payload. The stamp, a u64, is an entry of its own, which Fyrd 0.2.0 removes as a damaged run.
 
+use std::collections::BTreeMap;
+
+use super::codec::is_plausible_ltime;
 use super::cursor::Cursor;
 use super::runs::RunId;
 use fyrd_core::node::memory::EarlyEvent;
 
 /// The first byte of an event's id. The other seven are its number.
 const ID_PREFIX: u64 = 0xe0;
+/// The first byte of the id of an event's stamp.
+const STAMP_ID_PREFIX: u64 = 0xe1;
 const NUMBER_BITS: u32 = 56;
 
 const FLAG_COALESCE: u8 = 1;
 const FLAG_HANDLED: u8 = 2;
 
-/// The id under which the event with this number is stored.
-pub(super) fn id(number: u64) -> RunId {
-    RunId((ID_PREFIX << NUMBER_BITS) | number)
+/// The ids under which the event with this number and its stamp are stored.
+pub(super) fn ids(number: u64) -> [RunId; 2] {
+    [ID_PREFIX, STAMP_ID_PREFIX].map(|prefix| RunId((prefix << NUMBER_BITS) | number))
 }
 
-pub(super) fn encode(event: &EarlyEvent) -> Vec<u8> {
+/// The entries of an event, each with its id.
+pub(super) fn entries(event: &EarlyEvent) -> [(RunId, Vec<u8>); 2] {
+    let [id, stamp_id] = ids(event.number);
+    [
+        (id, encode(event)),
+        (stamp_id, event.stamp.to_be_bytes().to_vec()),
+    ]
+}
+
+/// Decodes the events among these entries.
+pub(super) fn decode_all(entries: &BTreeMap<RunId, Vec<u8>>) -> Vec<EarlyEvent> {
+    let events = entries.iter().filter_map(|(id, whole)| decode(*id, whole));
+    let with_stamp = |event: EarlyEvent| {
+        let [_, stamp_id] = ids(event.number);
+        let stamp = entries.get(&stamp_id).and_then(|value| Cursor(value).u64());
+        EarlyEvent {
+            stamp: stamp.filter(|stamp| is_plausible_ltime(*stamp)).unwrap_or(0),
+            ..event
+        }
+    };
+    events.map(with_stamp).collect()
+}
+
+fn encode(event: &EarlyEvent) -> Vec<u8> {
     let flags = (u8::from(event.coalesce) * FLAG_COALESCE) | (u8::from(event.is_handled) * FLAG_HANDLED);
     // The size limit of events keeps the name far below 64 KiB.
     let name_len = (event.name.len() as u16).to_be_bytes();
@@ -28,7 +55,7 @@ pub(super) fn encode(event: &EarlyEvent) -> Vec<u8> {
 }
 
 /// Decodes the joined parts of an entry. Returns `None` if it is a handler run, or invalid.
-pub(super) fn decode(id: RunId, whole: &[u8]) -> Option<EarlyEvent> {
+fn decode(id: RunId, whole: &[u8]) -> Option<EarlyEvent> {
     if id.0 >> NUMBER_BITS != ID_PREFIX {
         return None;
     }
@@ -40,6 +67,7 @@ pub(super) fn decode(id: RunId, whole: &[u8]) -> Option<EarlyEvent> {
         number: id.0 - (ID_PREFIX << NUMBER_BITS),
         name: name.to_owned(),
         payload: fields.0.to_vec(),
+        stamp: 0,
         coalesce: flags & FLAG_COALESCE != 0,
         is_handled: flags & FLAG_HANDLED != 0,
     })
@@ -60,9 +88,14 @@ mod tests {
             number: 3,
             name: "e".to_owned(),
             payload: payload.to_vec(),
+            stamp: 0,
             coalesce: false,
             is_handled: true,
         }
+    }
+
+    fn id(number: u64) -> RunId {
+        ids(number)[0]
     }
 
     fn image_of(event: &EarlyEvent) -> Image {
@@ -88,6 +121,7 @@ mod tests {
         let event = EarlyEvent {
             coalesce: true,
             is_handled: false,
+            stamp: 77,
             ..event(&[7; USER_EVENT_HARD_LIMIT])
         };
         let image = image_of(&event);
@@ -95,7 +129,7 @@ mod tests {
         assert!(image.runs().is_empty());
 
         let entries = image.entries.iter().map(|((_, key), part)| (&**key, &**part));
-        assert_eq!(codec::decode_runs(entries), [(id(3), None)].into());
+        assert_eq!(codec::decode_runs(entries), ids(3).map(|id| (id, None)).into());
     }
 
     /// The event may lack a part, or have been sent.
@@ -104,6 +138,6 @@ mod tests {
         let mut image = image_of(&event(b"v2"));
         image.is_intact = false;
         assert_eq!(image.persisted_state(Time::ZERO).0.early_events, []);
-        assert_eq!(image.runs(), [(id(3), None)].into());
+        assert_eq!(image.runs(), ids(3).map(|id| (id, None)).into());
     }
 }

@@ -67,6 +67,7 @@ impl Image {
             serial,
             key: batch.key,
             encrypts: batch.encrypts,
+            install: batch.install,
             stop: batch.stop,
             ..Checkpoint::default()
         };
@@ -98,6 +99,7 @@ impl Image {
     pub fn persisted_state(&self, now: Time) -> (PersistedState, usize) {
         let mut persisted = PersistedState::default();
         let mut events: BTreeMap<(u64, u32), (u16, Vec<u8>)> = BTreeMap::new();
+        let mut origins = BTreeMap::new();
         let mut invalid = 0;
 
         for ((tree, key), value) in self.entries.iter().filter(|((tree, _), _)| *tree != RUNS_TREE) {
@@ -108,6 +110,8 @@ impl Image {
                 }
             } else if let Some(query) = codec::decode_query_key(key) {
                 persisted.queries.push(query);
+            } else if let Some(event) = codec::decode_origin_key(key) {
+                origins.insert(event, value);
             } else if let Some((ltime, place, part)) = codec::decode_event_key(key)
                 && let (parts, joined) = events.entry((ltime, place)).or_default()
                 && *parts == part
@@ -120,13 +124,18 @@ impl Image {
         }
 
         for ((ltime, place), (_, joined)) in events {
-            match codec::decode_event(ltime, place, &joined) {
+            let mut event = codec::decode_event(ltime, place, &joined);
+            if let Some(origin) = origins.get(&(ltime, place)) {
+                event = event.and_then(|event| codec::decode_origin(event, origin));
+            }
+            match event {
                 Some(event) => persisted.events.push(event),
                 None => invalid += 1,
             }
         }
 
         persisted.early_events = self.early_events();
+        persisted.install = self.checkpoint.install;
         self.restore_clocks(&mut persisted);
         (persisted, invalid)
     }
@@ -134,8 +143,12 @@ impl Image {
     /// Decodes the stored runs of event handlers. A run that cannot be decoded is `None`.
     pub fn runs(&self) -> BTreeMap<RunId, Option<Run>> {
         let mut runs = codec::decode_runs(self.run_parts_from(RunId(0)));
-        for event in self.early_events() {
-            runs.remove(&early_events::id(event.number));
+        for id in self
+            .early_events()
+            .iter()
+            .flat_map(|event| early_events::ids(event.number))
+        {
+            runs.remove(&id);
         }
         runs
     }
@@ -146,10 +159,8 @@ impl Image {
         if !self.is_intact {
             return Vec::new();
         }
-        let entries = codec::join_entries(self.run_parts_from(early_events::id(0))).into_iter();
-        entries
-            .filter_map(|(id, whole)| early_events::decode(id, &whole))
-            .collect()
+        let [first, _] = early_events::ids(0);
+        early_events::decode_all(&codec::join_entries(self.run_parts_from(first)))
     }
 
     /// The keys and values in the tree `runs`, from this id on.

@@ -17,6 +17,11 @@ impl SeedsHash {
     /// The hash of an agent without seeds.
     pub const NONE: SeedsHash = SeedsHash(NonZeroU64::MIN);
 
+    /// The hash as a number.
+    pub fn get(self) -> u64 {
+        self.0.get()
+    }
+
     /// Hashes these seeds as they are written, without resolving them.
     pub fn of<'a>(seeds: impl IntoIterator<Item = &'a str>) -> SeedsHash {
         let seeds: BTreeSet<&str> = seeds.into_iter().collect();

@@ -29,6 +29,7 @@ mod error;
 mod files;
 mod image;
 mod import;
+mod install;
 mod leave;
 mod log;
 mod mailbox;
@@ -52,7 +53,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use fyrd_core::node::memory::PersistedState;
-use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
 use fyrd_core::wire::InstallId;
 
@@ -122,7 +122,9 @@ pub struct Loaded {
     /// The part of the snapshot's identity that the node announces.
     pub install_id: Option<InstallId>,
     /// The stored members that are not in `memory`, because the node has left them and does not rejoin.
-    pub former_members: Vec<Arc<Facts>>,
+    pub former_members: Vec<Arc<str>>,
+    /// The time since the Unix epoch at which the last run wrote the snapshot.
+    pub last_write: Option<Time>,
     /// The number of stored members that the node does not rejoin, because it left gracefully.
     pub not_rejoined: usize,
     /// The path to which Serf's text snapshot was moved, if this start has imported one.

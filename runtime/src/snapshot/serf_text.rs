@@ -334,7 +334,10 @@ pub fn write(persisted: &PersistedState, left: bool) -> Exported {
     let queries = persisted.queries.iter().map(|(ltime, _)| *ltime).max();
     for (clock, seen) in [
         ("clock", marks.member.saturating_sub(1)),
-        ("event-clock", last_seen(events, marks.event, marks.event_floor)),
+        (
+            "event-clock",
+            last_seen(events, marks.event, persisted.event_floor()),
+        ),
         ("query-clock", last_seen(queries, marks.query, marks.query_floor)),
     ] {
         text.push_str(&format!("{clock}: {seen}\n"));

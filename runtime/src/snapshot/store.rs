@@ -249,7 +249,7 @@ impl Store {
                 changes.push((SEEN_TREE, key?.to_vec(), None));
             }
         }
-        let early_ids = batch.early_events.keys().copied().map(early_events::id);
+        let early_ids = batch.early_events.keys().copied().flat_map(early_events::ids);
         for id in batch.runs.keys().copied().chain(early_ids) {
             for key in self.runs.scan_prefix(id.prefix()).keys() {
                 changes.push((RUNS_TREE, key?.to_vec(), None));
@@ -270,6 +270,7 @@ impl Store {
                     serial: self.checkpoint.serial + 1,
                     key: batch.key.or(self.checkpoint.key),
                     encrypts: batch.encrypts.or(self.checkpoint.encrypts),
+                    install: batch.install.or(self.checkpoint.install),
                     stop: batch.stop,
                     ..self.checkpoint
                 };

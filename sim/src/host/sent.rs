@@ -310,7 +310,7 @@ impl Host {
         let sender_floor = node.marks().event_floor;
         let now = self.clock(net);
         let waiting = node.events_awaiting_join_count();
-        let dropped = node.dropped_early_event_count();
+        let dropped = 0;
         let expects_peers = (self.has_seeds && !node.is_seed()) || !self.snapshot_peers.is_empty();
         let should_wait = expects_peers
             && !stats.has_merged

@@ -250,6 +250,7 @@ impl Setup {
                 link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise).chain(link)),
                 keyring_file: path(&options.keyring_file),
                 has_seeds: !options.start_join.is_empty() || !options.retry_join.is_empty(),
+                seeds_hash: snapshot::seeds_hash(&options),
                 uses_mdns: !options.discover.is_empty(),
                 ..DriverConfig::new(endpoint)
             },

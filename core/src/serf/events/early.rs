@@ -1,18 +1,21 @@
 //! Queues the events that a node is asked to send before it has joined (docs/internals/user-events.md#events-at-the-start).
 //!
-//! Until then its event clock is behind the cluster's, so members would drop an event with its Lamport time
-//! as old. The queue is in the snapshot, and the next run continues with it.
+//! Such an event has its stamp, but no Lamport time: the node's event clock is behind the cluster's, so Serf members would
+//! drop the event as old. The queue is in the snapshot, and the next run continues with it.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::warn;
 
-use super::last_cluster::ClusterMatch;
+use super::cluster_time::{ClusterClock, millis};
+use super::install::Install;
 use crate::serf::context::Context;
 use crate::serf::memory::{EarlyEvent, PersistedState, Record};
-use crate::serf::{Event, Origin, Timer};
+use crate::serf::{Event, Timer};
 use crate::time::Time;
+use crate::wire::UserEvent;
 
 /// The longest time for which an event waits for the join before this node's own handlers run. It covers two attempts
 /// of `-retry-join`.
@@ -21,8 +24,10 @@ const LOCAL_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The number of events that may wait for the join.
 const EARLY_EVENTS_MAX: usize = 256;
 
-/// The longest wait after the first peer has answered, unless an earlier event is known to be missing. An unreachable seed
-/// delays the end of the join.
+/// The events of a new install count as sent up to this much later. Its boot event is meant for the hosts that start with it.
+const BOOT_ALLOWANCE: Duration = Duration::from_secs(60);
+
+/// The longest wait for the other targets of the join, after the first has answered. They may have a higher event clock.
 const WAIT_AFTER_FIRST_PEER: Duration = Duration::from_secs(1);
 
 /// An entry of the queue.
@@ -35,17 +40,13 @@ pub(super) struct QueuedEvent {
     due_at: Time,
     /// True if an earlier run has accepted the event.
     is_restored: bool,
-    /// True while the snapshot must not have the event, because the node is among hosts that it has not recognised.
-    is_hidden_from_next_run: bool,
     /// True if several coalescable events with this name are queued, all within one coalescing period.
     is_in_burst: bool,
 }
 
 impl QueuedEvent {
     fn record(&self, cx: &mut Context) {
-        if !self.is_hidden_from_next_run {
-            cx.emit_record(|| Record::EarlyEvent(self.event.clone()));
-        }
+        cx.emit_record(|| Record::EarlyEvent(self.event.clone()));
     }
 
     /// Returns true if the event must be sent without its coalescing flag: it has waited so long that
@@ -77,41 +78,41 @@ pub(super) struct EarlyEvents {
     phase: Phase,
     started_at: Time,
     first_peer_at: Option<Time>,
-    /// The longest wait after the first peer has answered, while an earlier event is missing.
-    gap_wait: Option<Duration>,
+    /// True once the node has met a peer, or knows that it is the only host.
+    has_joined: bool,
     /// True if the node knows of other hosts to join. Otherwise it may be the first host of its cluster, and waits no
     /// longer than [`LOCAL_WAIT_MAX`].
     pub expects_peer: bool,
     /// The events in the order in which they were submitted.
     queue: VecDeque<QueuedEvent>,
-    /// The number of events that were dropped in this run.
-    pub dropped_count: usize,
-    /// The Lamport time after those that listeners have seen with the dropped events.
-    dropped_ltimes_end: u64,
 }
 
 impl EarlyEvents {
-    /// Restores the queue of the last run.
-    pub fn new(now: Time, persisted: &PersistedState) -> EarlyEvents {
+    /// Restores the queue of the last run. An event without a stamp gets the cluster time of the snapshot's `last_write`.
+    pub fn new(cx: &mut Context, persisted: &PersistedState, last_write: u64) -> EarlyEvents {
         let mut events = persisted.early_events.clone();
         events.sort_unstable_by_key(|event| event.number);
         let restore = |event| QueuedEvent {
             event,
-            queued_at: now,
-            due_at: now + LOCAL_WAIT_MAX,
+            queued_at: cx.now,
+            due_at: cx.now + LOCAL_WAIT_MAX,
             is_restored: true,
-            is_hidden_from_next_run: false,
             is_in_burst: false,
         };
+        let mut queue: VecDeque<QueuedEvent> = events.into_iter().map(restore).collect();
+
+        let unstamped = queue.iter_mut().filter(|queued| queued.event.stamp == 0);
+        for (stamp, queued) in (last_write..).zip(unstamped) {
+            queued.event.stamp = stamp;
+            queued.record(cx);
+        }
         EarlyEvents {
             phase: Phase::Off,
-            started_at: now,
+            started_at: cx.now,
             first_peer_at: None,
-            gap_wait: None,
+            has_joined: false,
             expects_peer: false,
-            queue: events.into_iter().map(restore).collect(),
-            dropped_count: 0,
-            dropped_ltimes_end: persisted.marks.event.max(1),
+            queue,
         }
     }
 
@@ -137,13 +138,7 @@ impl EarlyEvents {
     ///
     /// # Errors
     /// When the queue is full.
-    pub fn push(
-        &mut self,
-        cx: &mut Context,
-        name: &str,
-        payload: &[u8],
-        coalesce: bool,
-    ) -> Result<(), String> {
+    pub fn push(&mut self, cx: &mut Context, event: &UserEvent<'_>) -> Result<(), String> {
         if self.len() >= EARLY_EVENTS_MAX {
             return Err(format!(
                 "{EARLY_EVENTS_MAX} events are already waiting for this agent to join its cluster; make a seed or \
@@ -151,21 +146,22 @@ impl EarlyEvents {
             ));
         }
 
+        let last = self.queue.back().map(|last| &last.event);
         let event = EarlyEvent {
-            number: self.queue.back().map_or(0, |last| last.event.number + 1),
-            name: name.to_owned(),
-            payload: payload.to_vec(),
-            coalesce,
+            number: last.map_or(0, |last| last.number + 1),
+            name: event.name.to_owned(),
+            payload: event.payload.to_vec(),
+            stamp: event.stamp.max(last.map_or(0, |last| last.stamp + 1)),
+            coalesce: event.coalesce,
             is_handled: false,
         };
         cx.emit_record(|| Record::EarlyEvent(event.clone()));
-        let is_in_burst = coalesce && self.update_burst(cx, name);
+        let is_in_burst = event.coalesce && self.update_burst(cx, &event.name);
         self.queue.push_back(QueuedEvent {
             event,
             queued_at: cx.now,
             due_at: cx.now + LOCAL_WAIT_MAX,
             is_restored: false,
-            is_hidden_from_next_run: false,
             is_in_burst,
         });
 
@@ -191,29 +187,47 @@ impl EarlyEvents {
         is_in_burst
     }
 
-    /// Returns true until the node has joined and caught up, or has given up on that.
-    pub fn is_waiting(&self) -> bool {
+    /// Returns true until the node has joined, or has given up on that.
+    fn is_waiting(&self) -> bool {
         self.phase == Phase::Waiting
     }
 
-    /// Returns true if queued events wait for an earlier one, which the node must fetch.
-    pub fn waits_for_gap(&self) -> bool {
-        self.is_waiting() && self.gap_wait.is_some() && !self.queue.is_empty()
+    /// Moves the stamps by as much as the cluster time has jumped up to the first contact of this run, but not beyond the
+    /// present.
+    pub fn move_stamps(&mut self, cx: &mut Context, clock: &mut ClusterClock, is_new_install: bool) {
+        let jumps = clock.take_jumps();
+        let allowance = if is_new_install { millis(BOOT_ALLOWANCE) } else { 0 };
+        let mut previous = 0;
+        for queued in &mut self.queue {
+            let moved = queued
+                .event
+                .stamp
+                .saturating_add_signed(jumps)
+                .saturating_add(allowance);
+            queued.event.stamp = moved.min(clock.next_stamp(cx.now)).max(previous + 1);
+            previous = queued.event.stamp;
+            clock.witness_stamp(cx.now, previous);
+            queued.record(cx);
+        }
     }
 
-    /// Ends the wait if the join is complete, or if the first peer answered long enough ago. `gap_wait` is set while an
-    /// earlier event is missing.
-    pub fn update_join_progress(
-        &mut self,
-        now: Time,
-        has_peer: bool,
-        has_joined: bool,
-        gap_wait: Option<Duration>,
-    ) {
-        self.gap_wait = gap_wait;
+    /// Drops the restored events, and returns their number.
+    pub fn forget_earlier_runs(&mut self, cx: &mut Context) -> usize {
+        let count = self.queue.iter().filter(|queued| queued.is_restored).count();
+        for queued in self.queue.drain(..count) {
+            cx.emit_record(|| Record::ForgetEarlyEvent(queued.event.number));
+        }
+        count
+    }
+
+    /// Ends the wait if the join is complete, or if a peer has answered and the others take too long.
+    pub fn update_join_progress(&mut self, now: Time, has_peer: bool, has_joined: bool) {
         self.first_peer_at = self.first_peer_at.or(has_peer.then_some(now));
-        let has_waited = self.end_of_wait().is_some_and(|end| end <= now);
-        if self.is_waiting() && ((has_joined && gap_wait.is_none()) || has_waited) {
+        let has_waited = self
+            .end_of_wait()
+            .is_some_and(|end| end <= now || self.len() >= EARLY_EVENTS_MAX);
+        self.has_joined |= has_joined || has_waited;
+        if self.is_waiting() && self.has_joined {
             self.phase = Phase::Ended;
         }
     }
@@ -233,107 +247,31 @@ impl EarlyEvents {
         }
     }
 
-    /// Removes the oldest event if it may be sent now. Drops the restored events if they may be another cluster's.
-    pub fn pop_sendable(&mut self, cx: &mut Context, cluster: ClusterMatch) -> Option<QueuedEvent> {
-        loop {
-            let oldest = self.queue.front()?;
-            let is_due = oldest.due_at <= cx.now;
-            let is_wait_over = match self.phase {
-                Phase::Off => return None,
-                Phase::Waiting => is_due && !self.expects_peer,
-                Phase::Ended | Phase::Abandoned => true,
-            };
-            let cluster = if oldest.is_restored {
-                cluster
-            } else {
-                ClusterMatch::Same
-            };
-
-            match cluster {
-                ClusterMatch::Same if is_wait_over => return self.pop_for_sending(cx),
-                ClusterMatch::Unknown if is_wait_over && is_due => {
-                    // Without a peer, nothing suggests that the node has been moved.
-                    if self.first_peer_at.is_none() {
-                        return self.pop_for_sending(cx);
-                    }
-                    self.drop_oldest(cx, "has not recognised the cluster of the run that accepted it");
-                }
-                ClusterMatch::OtherKey => self.drop_oldest(cx, "has another key now"),
-                ClusterMatch::Same | ClusterMatch::Unknown => return None,
-            }
-        }
-    }
-
-    fn pop_for_sending(&mut self, cx: &mut Context) -> Option<QueuedEvent> {
-        let oldest = self.pop(cx)?;
-        if self.phase != Phase::Ended || (oldest.is_restored && self.first_peer_at.is_none()) {
-            warn!(
-                target: "serf",
-                "Sending user event '{}' before this agent has joined its cluster: members may skip it as old. After \
-                 the join, send it again only if they have not handled it",
-                oldest.event.name.escape_debug()
-            );
-        }
-        Some(oldest)
-    }
-
-    /// Removes the restored events from the snapshot while the node `is_among_strangers`, and stores them again afterwards.
-    /// The next run remembers the current members, and would take them for the cluster that the events are meant for.
-    pub fn hide_restored_from_next_run(&mut self, cx: &mut Context, is_among_strangers: bool) {
-        for queued in self.queue.iter_mut().filter(|queued| queued.is_restored) {
-            if std::mem::replace(&mut queued.is_hidden_from_next_run, is_among_strangers)
-                == is_among_strangers
-            {
-                continue;
-            }
-            if is_among_strangers {
-                cx.emit_record(|| Record::ForgetEarlyEvent(queued.event.number));
-            } else {
-                queued.record(cx);
-            }
-        }
-    }
-
-    /// Returns true if this node's own listeners have had some of the events. Those are the oldest.
-    pub fn has_handled_events(&self) -> bool {
-        self.phase != Phase::Off && self.queue.front().is_some_and(|oldest| oldest.event.is_handled)
-    }
-
-    /// Drops the events that this node has already handled, because they predate its first peer.
-    pub fn drop_handled(&mut self, cx: &mut Context) {
-        while self.has_handled_events() {
-            self.drop_oldest(cx, "has already handled it, and its first peer is a new host");
-        }
-    }
-
-    /// The Lamport time after those that listeners have seen with the dropped events.
-    pub fn dropped_ltimes_end(&self) -> u64 {
-        self.dropped_ltimes_end
-    }
-
-    /// `reason` is a statement about "this agent", without its subject.
-    fn drop_oldest(&mut self, cx: &mut Context, reason: &str) {
-        if let Some(oldest) = self.pop(cx) {
-            self.dropped_count += 1;
-            self.dropped_ltimes_end += u64::from(oldest.event.is_handled);
-            warn!(
-                target: "serf",
-                "Dropping user event '{}', which has waited for the join: this agent {reason}. Send it again if it is \
-                 meant for the current members",
-                oldest.event.name.escape_debug()
-            );
-        }
-    }
-
-    fn pop(&mut self, cx: &mut Context) -> Option<QueuedEvent> {
-        let oldest = self.queue.pop_front()?;
+    /// Removes the oldest event if it may be sent now.
+    pub fn pop_sendable(&mut self, cx: &mut Context) -> Option<QueuedEvent> {
+        let oldest = self.queue.pop_front_if(|oldest| match self.phase {
+            Phase::Off => false,
+            Phase::Waiting => oldest.due_at <= cx.now && !self.expects_peer,
+            // A node without hosts to join leaves a user the time to join it, before it sends the last run's events.
+            Phase::Ended if oldest.is_restored && !self.has_joined => oldest.due_at <= cx.now,
+            Phase::Ended | Phase::Abandoned => true,
+        })?;
         cx.emit_record(|| Record::ForgetEarlyEvent(oldest.event.number));
+
+        if self.first_peer_at.is_none() && !self.has_joined {
+            warn!(
+                target: "serf",
+                "Sending user event '{}' before this agent has joined its cluster: members that run Serf may skip it \
+                 as old",
+                oldest.event.name.escape_debug()
+            );
+        }
         Some(oldest)
     }
 
     /// Delivers the events that have waited too long to this node's own listeners, and keeps them queued for the cluster.
     /// Listeners see the Lamport times that the events would get at this `clock`, which does not advance.
-    pub fn deliver_overdue(&mut self, cx: &mut Context, clock: u64) {
+    pub fn deliver_overdue(&mut self, cx: &mut Context, install: &Install, clock: u64) {
         if self.phase == Phase::Off {
             return;
         }
@@ -346,7 +284,7 @@ impl EarlyEvents {
             warn!(
                 target: "serf",
                 "Handling user event '{}' on this host only: the other members get it once this agent has joined its \
-                 cluster and caught up",
+                 cluster",
                 queued.event.name.escape_debug()
             );
             cx.emit_event(Event::User {
@@ -354,11 +292,7 @@ impl EarlyEvents {
                 name: queued.event.name.clone(),
                 payload: queued.event.payload.clone(),
                 coalesce: queued.event.coalesce && !queued.must_drop_coalesce_flag(cx),
-                origin: Origin {
-                    stamp: cx.now.as_nanos() / 1_000_000,
-                    sender: None,
-                    sent_at: cx.now,
-                },
+                origin: install.origin(cx.now, queued.event.stamp, Some(Arc::clone(&cx.facts.name))),
             });
         }
     }
@@ -382,15 +316,11 @@ impl EarlyEvents {
         }
     }
 
-    pub fn has_events_of_this_run(&self) -> bool {
-        self.queue.back().is_some_and(|newest| !newest.is_restored)
-    }
-
     pub fn len(&self) -> usize {
         self.queue.len()
     }
 
     fn end_of_wait(&self) -> Option<Time> {
-        Some(self.first_peer_at? + self.gap_wait.unwrap_or(WAIT_AFTER_FIRST_PEER))
+        Some(self.first_peer_at? + WAIT_AFTER_FIRST_PEER)
     }
 }

@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use tracing::{debug, warn};
 
+use super::install::Install;
 use super::remembered::{EventCache, event_size};
 use crate::serf::context::Context;
-use crate::serf::memory::{PersistedState, SeenEvent};
-use crate::serf::{Event, Origin, Timer};
+use crate::serf::memory::{EventRole, SeenEvent};
+use crate::serf::{Event, Timer};
 use crate::time::Time;
 use crate::wire::previous::Previous;
 
@@ -43,9 +44,6 @@ struct HeldEvent {
 pub(super) struct EventOrder {
     /// The first Lamport time whose event is still awaited. Earlier events may be delivered.
     expected: u64,
-    /// Predecessors before this Lamport time are not awaited, because they predate the join. The floor rises
-    /// to this time only when the join has ended.
-    skipped_history_end: u64,
     /// The highest Lamport time of a peer's event that was delivered in this run.
     highest_delivered_ltime: u64,
     /// The undelivered events, by Lamport time and index.
@@ -72,16 +70,37 @@ pub(super) struct EventOrder {
 }
 
 impl EventOrder {
-    /// Expects the event after the newest one in the snapshot.
-    pub fn new(persisted: &PersistedState) -> EventOrder {
-        let newest = persisted.events.iter().map(|event| event.ltime).max();
-        EventOrder {
-            expected: newest.unwrap_or(0).saturating_add(1),
-            is_catching_up: persisted.marks.event > 0,
-            is_new_node: persisted.marks.event == 0,
-            gap_check_start_ltime: persisted.marks.event,
+    /// Expects the event after the newest one that was restored. This node's own unhandled events are held again.
+    pub fn new(now: Time, cache: &EventCache, has_joined: bool) -> EventOrder {
+        let mut order = EventOrder {
+            expected: 1,
+            is_catching_up: has_joined,
+            is_new_node: !has_joined,
+            gap_check_start_ltime: cache.clock.time(),
             needs_delivery_pass: true,
             ..EventOrder::default()
+        };
+        for event in cache.events_since(0) {
+            if event.role == EventRole::SentUnhandled {
+                order.push(now, event.clone(), false, None);
+            } else {
+                order.skip_to(event.ltime.saturating_add(1));
+            }
+        }
+        order
+    }
+
+    /// Ends the catch-up, and drops the held events that are no longer in the cache.
+    pub fn begin_new_install(&mut self, cache: &EventCache) {
+        self.is_catching_up = false;
+        self.is_new_node = true;
+        self.needs_delivery_pass = true;
+        self.arrivals.clear();
+        self.held_bytes = 0;
+        for held in std::mem::take(&mut self.held).into_values() {
+            if cache.get(held.event.ltime, held.event.place).is_some() {
+                self.push(held.arrived_at, held.event, held.coalesce, held.previous);
+            }
         }
     }
 
@@ -99,7 +118,14 @@ impl EventOrder {
     }
 
     /// Delivers the events that are not behind a gap, and sets the timer for the others.
-    pub fn deliver(&mut self, cx: &mut Context, cache: &EventCache, floor: u64, members: usize) {
+    pub fn deliver(
+        &mut self,
+        cx: &mut Context,
+        cache: &mut EventCache,
+        install: &Install,
+        floor: u64,
+        members: usize,
+    ) {
         if !std::mem::take(&mut self.needs_delivery_pass) {
             return;
         }
@@ -110,7 +136,7 @@ impl EventOrder {
                 && let Some(held) = self.pop_deliverable(cx.now)
             {
                 let coalesce = held.coalesce && self.stays_coalescable(cx, &held);
-                deliver_event(cx, cache, held.event, coalesce);
+                deliver_event(cx, cache, install, held.event, coalesce);
             }
             if !self.skip_gap_if_full() {
                 break;
@@ -157,10 +183,11 @@ impl EventOrder {
         (self.is_catching_up || missing <= last).then_some(missing)
     }
 
-    /// The first missing Lamport time before the event clock, if any. A peer's clock can reveal it while no event is held.
-    pub fn gap_before_clock(&self, cx: &Context, cache: &EventCache, floor: u64) -> Option<u64> {
-        let missing = self.first_missing_ltime(cx, cache, floor);
-        (missing < cache.clock.time()).then_some(missing)
+    /// Returns true if an event before this node's newest one may be missing. A peer's clock can show that while no event is
+    /// held.
+    pub fn is_behind(&self, cx: &Context, cache: &EventCache, floor: u64) -> bool {
+        let newest = cache.clock.time() - 1;
+        self.is_catching_up || !self.held.is_empty() || self.first_missing_ltime(cx, cache, floor) < newest
     }
 
     /// Stops waiting for the gaps before the events that have been held for the whole timeout.
@@ -212,7 +239,7 @@ impl EventOrder {
     fn missing_predecessor(&self, cache: &EventCache, floor: u64) -> Option<(Previous, Time)> {
         let first = self.held.values().next()?;
         let previous = first.previous?;
-        let can_arrive = previous.ltime >= floor.max(self.skipped_history_end).max(cache.ring_start());
+        let can_arrive = previous.ltime >= floor.max(cache.ring_start());
         let may_wait = can_arrive && self.held_bytes <= HELD_EVENT_BYTES_MAX;
         (may_wait && !cache.contains(previous)).then_some((previous, first.arrived_at))
     }
@@ -232,18 +259,7 @@ impl EventOrder {
         }
         self.held_bytes += event_size(&held.event);
         self.held.insert((ltime, place), held);
-    }
-
-    /// Stops waiting for the events before `ltime`, which predate the join, even if they are predecessors.
-    pub fn skip_history(&mut self, ltime: u64) {
-        self.skipped_history_end = self.skipped_history_end.max(ltime);
-        self.skip_to(ltime);
-    }
-
-    /// Neither waits for the Lamport times before this one nor counts them as missed, because this node has skipped them.
-    pub fn skip_unused_ltimes(&mut self, end: u64) {
-        self.gap_check_start_ltime = self.gap_check_start_ltime.max(end);
-        self.skip_to(end);
+        self.needs_delivery_pass = true;
     }
 
     /// Stops waiting for the Lamport times before this one.
@@ -313,9 +329,10 @@ impl EventOrder {
         self.held.contains_key(&(event.ltime, event.place))
     }
 
-    /// The first Lamport time whose event is still awaited.
-    pub fn expected(&self) -> u64 {
-        self.expected
+    /// Returns true if one of this node's own events is held.
+    pub fn holds_own_event(&self) -> bool {
+        let mut events = self.held.values().map(|held| &held.event);
+        events.any(|event| event.role == EventRole::SentUnhandled)
     }
 
     pub fn check_invariants(&self) {
@@ -354,17 +371,26 @@ impl EventOrder {
 }
 
 /// Writes an event to the snapshot, and delivers it to event handlers and other subscribers.
-pub(super) fn deliver_event(cx: &mut Context, cache: &EventCache, event: SeenEvent, coalesce: bool) {
+pub(super) fn deliver_event(
+    cx: &mut Context,
+    cache: &mut EventCache,
+    install: &Install,
+    event: SeenEvent,
+    coalesce: bool,
+) {
+    // The sender's stamp may have replaced a guess while the event was held.
+    let mut event = cache.get(event.ltime, event.place).cloned().unwrap_or(event);
+    if event.role == EventRole::SentUnhandled {
+        event.role = EventRole::Sent;
+        cache.replace(event.clone());
+    }
+
     cache.write_to_snapshot(cx, &event);
     cx.emit_event(Event::User {
         ltime: event.ltime,
         name: event.name.into(),
         payload: event.payload.into(),
         coalesce,
-        origin: Origin {
-            stamp: cx.now.as_nanos() / 1_000_000,
-            sender: None,
-            sent_at: cx.now,
-        },
+        origin: install.origin(cx.now, event.stamp, event.sender),
     });
 }

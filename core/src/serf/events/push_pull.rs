@@ -1,47 +1,66 @@
 //! The user events in a push/pull: when this node needs one, which events it sends, and how it merges the
 //! peer's.
 //!
-//! See [`crate::serf::events`] for the terms *floor*, *ring*, *held event* and *withheld event*.
+//! See [`crate::serf::events`] for the terms *ring*, *held event* and *in doubt*.
 
-use super::admission::{Admission, Source};
+use super::receive::Source;
 use super::sent::{REPEATED_EVENTS_MAX, gossip_message};
-use super::{PeerState, UserEvents, WireRing};
+use super::{UserEvents, WireRing, digest};
 use crate::serf::context::Context;
 use crate::serf::members::MemberList;
 use crate::time::Time;
 use crate::wire::previous::Predecessors;
-use crate::wire::{EventFlags, PushNodeState, RingEvent, UserEvent, UserEvents as WireSlot};
+use crate::wire::{EventFlags, InstallState, PushPullState, UserEvent, UserEvents as WireSlot};
+
+/// A peer's state from a push/pull, with the circumstances of that push/pull.
+pub(in crate::serf) struct PeerState<'a> {
+    pub state: &'a PushPullState<'a>,
+    pub predecessors: Predecessors,
+    /// False if the state has only the ranges whose digests differ.
+    pub is_full_state: bool,
+    /// True if the peer lists this node, even as failed.
+    pub lists_me: bool,
+    /// Set while the peer has not caught up after its own restart; see
+    /// [`Absence::reported_catch_up_ltime`](super::absence::Absence::reported_catch_up_ltime). Serf does not
+    /// send it.
+    pub catch_up_ltime: Option<u64>,
+    /// True for the first push/pull of this run.
+    pub is_first_push_pull: bool,
+    pub lists_me_as_failed: bool,
+}
+
+impl PeerState<'_> {
+    /// Returns true if this run's first push/pull shows that the cluster had declared this node failed. A
+    /// peer may reconnect before the node's own join has ended, and that join then finds the node listed as
+    /// alive.
+    pub fn is_return_from_failure(&self) -> bool {
+        self.is_first_push_pull && self.lists_me_as_failed
+    }
+}
 
 impl UserEvents {
     pub fn write_digest(&self, out: &mut Vec<u8>) {
-        self.cache.write_digest(&self.admission, out);
+        digest::write(&self.cache, self.filter(), out);
     }
 
     /// Returns true if a peer's event digest shows no difference that a push/pull would repair.
     pub fn matches_digest(&self, digest: &[u8]) -> bool {
-        self.cache.matches_digest(&self.admission, digest)
+        digest::matches(&self.cache, self.filter(), digest)
     }
 
     /// Returns true if this node needs a push/pull even though the digests match. Each request is returned
     /// only once.
     pub fn take_push_pull_request(&mut self) -> bool {
-        self.cache.take_push_pull_request() || std::mem::take(&mut self.last_cluster.wants_push_pull)
+        self.cache.take_push_pull_request()
     }
 
-    /// The missing Lamport time that blocks the held events or the early events, if any.
+    /// The missing Lamport time that blocks the held events, if any. Deferred gossip waits for a push/pull too, which
+    /// counts as a gap at 0.
     pub fn gap(&self, cx: &Context) -> Option<u64> {
-        match self.gap_before_held_events(cx) {
-            None if self.early.waits_for_gap() => self.gap_before_clock(cx),
-            gap => gap,
+        if self.deferred.bytes > 0 {
+            return Some(0);
         }
-    }
-
-    pub(super) fn gap_before_held_events(&self, cx: &Context) -> Option<u64> {
         self.ordering.gap(cx, &self.cache, self.floor())
-    }
-
-    pub(super) fn gap_before_clock(&self, cx: &Context) -> Option<u64> {
-        self.ordering.gap_before_clock(cx, &self.cache, self.floor())
     }
 
     /// Returns true from a restart until a peer has supplied the missed events.
@@ -57,22 +76,21 @@ impl UserEvents {
     /// The recent events to send in a push/pull. `with_older` appends those before the last 512 Lamport
     /// times.
     pub fn wire_ring(&self, with_older: bool) -> WireRing<'_> {
-        self.cache.wire_ring(&self.admission, with_older)
+        if self.is_in_doubt() {
+            return WireRing::default();
+        }
+        self.cache.wire_ring(with_older)
     }
 
-    /// The recent events including the restored ones that are withheld from peers; `None` if none are
-    /// withheld.
+    /// The recent events that this node does not send while it is in doubt; `None` at other times.
     pub fn ring_with_withheld(&self) -> Option<WireRing<'_>> {
-        if self.admission.withheld_events.is_empty() {
-            return None;
-        }
-        let nothing_withheld = Admission::default();
-        Some(self.cache.wire_ring(&nothing_withheld, self.wants_older_events()))
+        self.is_in_doubt()
+            .then(|| self.cache.wire_ring(self.wants_older_events()))
     }
 
     /// Returns true if this node has no events, and will skip all that its first peer has.
     pub fn skips_all(&self) -> bool {
-        self.last_cluster.is_new_and_alone() && self.cache.clock.time() <= 1
+        !self.install.has_joined() && !self.install.replays && self.cache.is_empty()
     }
 
     /// The size of the cached events in bytes, including the restored ones.
@@ -82,27 +100,20 @@ impl UserEvents {
 
     /// The event-related fields that Fyrd adds to Serf's push/pull state.
     pub fn flags(&self, cx: &Context) -> EventFlags {
-        let age = if cx.is_repair_enabled() {
-            self.last_cluster.events_age(cx.now)
+        let install = if cx.is_repair_enabled() {
+            self.install.wire_state(cx.now, self.is_in_doubt())
         } else {
-            None
+            InstallState::default()
         };
         EventFlags {
             behind: self.absence.reported_catch_up_ltime(cx.now).unwrap_or(0),
-            events_age: age.map_or(0, |age| age.as_millis().max(1) as u64),
+            install,
             older_events: self.wants_older_events(),
         }
     }
 
-    /// Compares the install IDs in a peer's member list with those of the last run. Call this before
-    /// [`UserEvents::merge`].
-    pub fn compare_installs(&mut self, nodes: &[PushNodeState<'_>]) {
-        self.last_cluster.compare_installs(nodes);
-    }
-
-    /// Merges the events of a push/pull. The caller has validated the peer's clock, and merged its members.
-    ///
-    /// The floors are adjusted first, because they decide which of the peer's events this node accepts.
+    /// Merges the events of a push/pull. The caller has validated the peer's clocks, called [`UserEvents::meet`], and
+    /// merged the members.
     pub fn merge(
         &mut self,
         cx: &mut Context,
@@ -112,11 +123,24 @@ impl UserEvents {
     ) {
         let clock = peer.state.event_ltime;
         self.cache.clock.witness(clock.saturating_sub(1));
-        self.update_thresholds(cx, members, peer);
+        self.absence.peer_clock = clock;
+        if members.is_in_cluster() {
+            self.absence
+                .handle_push_pull(cx.now, peer.catch_up_ltime, self.ordering.first_held_ltime());
+        }
         if peer.is_return_from_failure() {
             self.absence.mark_peer_events_missed();
         }
         self.reassigned.set_join_ltime(cx.now, self.missed_before());
+
+        let Some((met_at, _)) = self.met_peer_at else {
+            return;
+        };
+        if cx.now.since(met_at) < cx.config.profile.serf.reconnect_interval {
+            self.fetched_before = self.fetched_before.max(clock);
+        }
+        self.ordering
+            .handle_peer_clock(&mut self.cache, clock, peer.is_first_push_pull);
         if !is_listed_as_left {
             self.merge_ring(cx, clock, &peer.state.events, &peer.predecessors);
         }
@@ -132,24 +156,9 @@ impl UserEvents {
     /// Returns true if peers should also send the events before their last 512 Lamport times. A replay needs
     /// them in its first push/pull, because a later one would bring them after the newer events.
     pub fn wants_older_events(&self) -> bool {
-        let is_catching_up = self.ordering.is_catching_up || self.last_cluster.awaits_replay();
+        let awaits_replay = self.install.replays && !self.has_met_peer();
+        let is_catching_up = self.ordering.is_catching_up || awaits_replay;
         self.cache.wants_older_events(is_catching_up)
-    }
-
-    /// Updates the thresholds that decide which of the peer's events this node accepts, and which it sends to
-    /// peers.
-    fn update_thresholds(&mut self, cx: &Context, members: &MemberList, peer: &PeerState<'_>) {
-        let cache = &mut self.cache;
-        let admission = &mut self.admission;
-        let order = &mut self.ordering;
-        self.absence.peer_clock = peer.state.event_ltime;
-        if members.is_in_cluster() {
-            self.absence
-                .handle_push_pull(cx.now, peer.catch_up_ltime, order.first_held_ltime());
-        }
-        order.handle_peer_clock(cache, peer.state.event_ltime, peer.is_first_push_pull);
-        self.last_cluster
-            .handle_push_pull(cx, members, cache, admission, order, peer);
     }
 
     /// Merges the recent events of a push/pull. `clock` is the peer's event clock.
@@ -184,31 +193,28 @@ impl UserEvents {
         slots.sort_by_key(|slot| slot.ltime);
         for slot in slots {
             if slot.events.is_empty() {
-                self.skip_non_utf8_event(cx, slot.ltime, Source::NotGossip);
+                self.skip_non_utf8_event(cx, slot.ltime);
             }
 
             // Sort events with the same Lamport time as the coalescer on the other hosts has done.
             let mut events: Vec<_> = slot.events.iter().enumerate().collect();
-            events.sort_unstable_by_key(|(_, event)| (event.name, event.payload));
-            for (index, &RingEvent { name, payload }) in events {
+            events.sort_unstable_by_key(|(_, event)| (event.name, event.payload, event.stamp, event.sender));
+            for (index, event) in events {
                 let ltime = slot.ltime;
-                let coalesce = false;
                 let event = UserEvent {
                     ltime,
-                    name,
-                    payload,
-                    coalesce,
+                    name: event.name,
+                    payload: event.payload,
+                    coalesce: false,
+                    sender: event.sender,
+                    stamp: event.stamp,
                 };
-
                 let previous = predecessors.get(ltime, index);
-                let Some(seen) = self.accept(cx, &event, Source::NotGossip, || previous) else {
+                if !self.accept(cx, event, Source::PushPull, || previous) {
                     continue;
-                };
-                self.reassigned.classify_fetched(cx.now, &seen);
-                self.cache.set_previous(&seen, previous);
-                self.ordering.push(cx.now, seen, coalesce, previous);
+                }
 
-                let fits = name.len() + payload.len() <= cx.config.profile.udp_buffer_size / 2;
+                let fits = event.name.len() + event.payload.len() <= cx.config.profile.udp_buffer_size / 2;
                 if fits && ltime < held {
                     awaited.push((event, previous));
                 }

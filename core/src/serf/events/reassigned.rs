@@ -88,9 +88,12 @@ impl ReassignedEvents {
         }
     }
 
-    /// Classifies a new event from a push/pull.
-    pub fn classify_fetched(&mut self, now: Time, event: &SeenEvent) {
-        if self.is_listed_as_gone_by_peer || !self.is_within_catch_up_period(self.first_push_pull_at, now) {
+    /// Classifies a new event from a push/pull. `is_after_return` is true if it was stamped after this run's first contact.
+    pub fn classify_fetched(&mut self, now: Time, event: &SeenEvent, is_after_return: bool) {
+        if self.is_listed_as_gone_by_peer
+            || is_after_return
+            || !self.is_within_catch_up_period(self.first_push_pull_at, now)
+        {
             self.set_reassigned(event, self.is_listed_as_gone_by_peer);
         }
     }
@@ -132,7 +135,7 @@ mod tests {
             ltime,
             place: 0,
             name: "deploy".into(),
-            payload: Default::default(),
+            ..SeenEvent::default()
         }
     }
 
@@ -172,7 +175,7 @@ mod tests {
             (node(0..100), true, false, "the peer was isolated"),
         ] {
             node.begin_push_pull(at(100), is_gone);
-            node.classify_fetched(at(100), &event(20));
+            node.classify_fetched(at(100), &event(20), false);
             node.classify_gossiped(at(100), &event(21), false);
             node.set_join_ltime(at(100), 30);
 
@@ -190,7 +193,7 @@ mod tests {
             (31, false, [false, false]),
         ] {
             let mut node = node(0..second);
-            node.classify_fetched(at(second), &event(5));
+            node.classify_fetched(at(second), &event(5), false);
             node.classify_gossiped(at(second), &event(6), has_caught_up);
             assert_eq!(
                 [5, 6].map(|ltime| node.contains(ltime, "deploy", b"")),

@@ -5,19 +5,19 @@
 //! the ring keep their name and payload for a minute or two, for members that have missed them. They are then
 //! *compacted*: only a hash remains, until they leave the *window* of `event_buffer` Lamport times.
 //!
-//! See [`crate::serf::events`] for the terms *floor* and *withheld event*.
+//! See [`crate::serf::events`] for the terms *stamp*, *guess* and *withheld event*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::admission::{Admission, Source};
 use crate::serf::Timer;
 use crate::serf::context::Context;
 use crate::serf::lamport::LamportClock;
-use crate::serf::memory::{PersistedState, Record, SeenEvent};
+use crate::serf::memory::{EventRole, PersistedState, Record, SeenEvent};
 use crate::wire::previous::{Predecessors, Previous, event_hash};
-use crate::wire::{RING_EVENTS_MAX, RingEvent, UserEvent, UserEvents as WireSlot};
+use crate::wire::{EventFilter, RING_EVENTS_MAX, RingEvent, UserEvent, UserEvents as WireSlot};
 
 /// The number of Lamport times in the event ring of a push/pull. Serf has the same number.
 const RING_LEN: usize = 512;
@@ -40,13 +40,14 @@ pub const EVENT_RING_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of compacted events, of which only the hash is kept.
 pub const EVENT_HASHES_MAX: usize = RING_EVENTS_MAX;
 
-/// The bytes that each event takes besides its name and payload, both in memory and in messages. Because of
+/// The bytes that each event takes besides its name, payload and sender, both in memory and in messages. Because of
 /// this overhead, the ring never holds more than [`RING_EVENTS_MAX`] events.
 const EVENT_RING_OVERHEAD: usize = 64;
 
 /// The size of an event, as counted against the byte limits of the cache and the reorder buffer.
 pub(super) fn event_size(event: &SeenEvent) -> usize {
-    event.name.len() + event.payload.len() + EVENT_RING_OVERHEAD
+    let sender = event.sender.as_deref().unwrap_or_default();
+    event.name.len() + event.payload.len() + sender.len() + EVENT_RING_OVERHEAD
 }
 
 /// The events of a push/pull, and for each the reference to its sender's previous event.
@@ -61,13 +62,33 @@ struct CachedEvent {
     previous: Option<Previous>,
 }
 
-/// How a peer's events compare with those restored from the snapshot, at the Lamport times where both have
-/// any.
+/// What remains of an event to recognise it, and to include it in a digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Fingerprint {
+    pub ltime: u64,
+    pub hash: u32,
+    /// The sender's stamp, or 0 for a guess.
+    pub stamp: u64,
+}
+
+impl CachedEvent {
+    fn fingerprint(&self) -> Fingerprint {
+        Fingerprint {
+            ltime: self.event.ltime,
+            hash: self.hash,
+            stamp: self.event.senders_stamp().unwrap_or(0),
+        }
+    }
+}
+
+/// The result of looking up an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HistoryMatch {
-    Same,
-    Different,
-    Unknown,
+pub(super) enum Lookup {
+    /// The event is new, and gets this index among those with its Lamport time.
+    New(u32),
+    /// The cache has the event at this index.
+    Cached(u32),
+    Compacted,
 }
 
 /// The event clock and the recent user events.
@@ -82,8 +103,13 @@ pub(super) struct EventCache {
     recent: BTreeMap<(u64, u32), CachedEvent>,
     /// The total size of the events in `recent`.
     pub bytes: usize,
-    /// The Lamport times and hashes of the compacted events, sorted.
-    compacted: VecDeque<(u64, u32)>,
+    /// The compacted events, sorted.
+    compacted: VecDeque<Fingerprint>,
+    /// The events that cannot be duplicates of those that the cache has forgotten: they have a later Lamport time, or were
+    /// stamped afterwards.
+    pub forgotten: EventFilter,
+    /// The event clock at the start. Events from this Lamport time on belong to this run.
+    start_ltime: u64,
     /// The Lamport times of events whose names are not UTF-8. They are neither stored nor part of the digest.
     non_utf8_ltimes: BTreeSet<u64>,
     /// Events before this Lamport time have had a minute or two to reach all members.
@@ -95,13 +121,17 @@ pub(super) struct EventCache {
     pub burst_push_pull_clock: u64,
     /// The snapshot has no event before this Lamport time.
     snapshot_start_ltime: u64,
-    /// The last link in the chain of restored events.
-    pub restored_chain_end: Option<Previous>,
 }
 
 impl EventCache {
-    /// Restores the clock and the events of the last run. The events are withheld from peers at first.
-    pub fn restore(admission: &mut Admission, cx: &mut Context, persisted: &PersistedState) -> EventCache {
+    /// Restores the clock and the events of the last run. `last_write` is the cluster time of the snapshot. With another key,
+    /// the received events are withheld, because an excluded host may have sent them.
+    pub fn restore(
+        cx: &mut Context,
+        persisted: &PersistedState,
+        last_write: u64,
+        has_other_key: bool,
+    ) -> EventCache {
         let marks = &persisted.marks;
         let window = cx.config.profile.serf.event_buffer.max(1);
         let mut events = EventCache {
@@ -111,26 +141,39 @@ impl EventCache {
             recent: BTreeMap::new(),
             bytes: 0,
             compacted: VecDeque::new(),
+            forgotten: EventFilter::default(),
+            start_ltime: 0,
             non_utf8_ltimes: BTreeSet::new(),
             propagated_before: marks.event,
             clock_at_compaction_timer: None,
             burst_push_pull_clock: marks.event,
             snapshot_start_ltime: 0,
-            restored_chain_end: None,
         };
         let mut seen: Vec<&SeenEvent> = persisted.events.iter().collect();
         seen.sort_unstable_by_key(|event| (event.ltime, event.place));
         for event in &seen {
             events.clock.witness(event.ltime);
         }
-        // The snapshot lacks the events before this floor, so they could not be recognised as duplicates.
-        admission.raise_floor(marks.event_floor.max(events.ring_start()));
-        for event in seen {
-            if admission.is_too_old(event.ltime, Source::NotGossip, events.window_start()) {
-                cx.emit_record(|| Record::ForgetEvents(event.ltime));
-            } else if events.insert(admission, cx, event.clone()) {
-                admission.withheld_events.insert((event.ltime, event.place));
+        events.start_ltime = events.clock.time();
+        events.forgotten = EventFilter {
+            floor: marks.event_floor.max(events.ring_start()),
+            since: last_write,
+        };
+
+        for stored in seen {
+            if stored.ltime < events.forgotten.floor {
+                cx.emit_record(|| Record::ForgetEvents(stored.ltime));
+                continue;
             }
+            let mut event = stored.clone();
+            if event.stamp == 0 {
+                event.stamp = last_write;
+                cx.emit_record(|| Record::Event(event.clone()));
+            }
+            if has_other_key && event.role == EventRole::Received {
+                event.role = EventRole::Withheld;
+            }
+            events.insert(cx, event, None, last_write);
         }
 
         if cx.is_repair_enabled() {
@@ -139,16 +182,62 @@ impl EventCache {
         events
     }
 
-    /// Makes the first event of each Lamport time the predecessor of the first one of the next time. The
-    /// snapshot does not say which events this node has sent, but each of them was the first of its time here,
-    /// unless it has tied with a peer's.
+    /// Gives each event its sender's previous one as the predecessor, which the snapshot does not store. The events without a
+    /// sender form one chain.
     fn chain_restored_events(&mut self) {
+        let mut ends: BTreeMap<Option<Arc<str>>, Previous> = BTreeMap::new();
         for CachedEvent { event, previous, .. } in self.recent.values_mut() {
-            if self.restored_chain_end.is_none_or(|end| end.ltime < event.ltime) {
-                *previous = self.restored_chain_end;
-                self.restored_chain_end = Some(Previous::naming(event.ltime, &event.name, &event.payload));
+            let end = ends.get(&event.sender).copied();
+            if event.role != EventRole::Withheld && end.is_none_or(|end| end.ltime < event.ltime) {
+                *previous = end;
+                ends.insert(
+                    event.sender.clone(),
+                    Previous::naming(event.ltime, &event.name, &event.payload),
+                );
             }
         }
+    }
+
+    /// Stops treating the floor of an old version's snapshot as the start of its events. The install keeps that floor.
+    pub fn forget_stored_floor(&mut self) {
+        self.forgotten.floor = 0;
+    }
+
+    /// Stores that events are withheld, once the snapshot names the new key.
+    pub fn record_withheld(&self, cx: &mut Context) {
+        for event in self
+            .events_since(0)
+            .filter(|event| event.role == EventRole::Withheld)
+        {
+            self.write_to_snapshot(cx, event);
+        }
+    }
+
+    /// Drops the restored events, and returns their number. Call this only if no peer's event has arrived in this run.
+    pub fn forget_earlier_runs(&mut self, cx: &mut Context) -> usize {
+        let of_this_run = self.recent.split_off(&(self.start_ltime, 0));
+        let restored = std::mem::replace(&mut self.recent, of_this_run);
+        for CachedEvent { event, .. } in restored.values() {
+            self.bytes -= event_size(event);
+            cx.emit_record(|| Record::ForgetEvents(event.ltime));
+        }
+        restored.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.recent.is_empty()
+    }
+
+    /// The cached event with this Lamport time and index.
+    pub fn get(&self, ltime: u64, place: u32) -> Option<&SeenEvent> {
+        self.recent.get(&(ltime, place)).map(|cached| &cached.event)
+    }
+
+    /// A reference to the last cached event that this node has sent.
+    pub fn last_own_event(&self) -> Option<Previous> {
+        let mut events = self.recent.values().map(|cached| &cached.event);
+        let own = events.rfind(|event| matches!(event.role, EventRole::Sent | EventRole::SentUnhandled))?;
+        Some(Previous::naming(own.ltime, &own.name, &own.payload))
     }
 
     /// The first Lamport time for which duplicates are detected.
@@ -164,7 +253,8 @@ impl EventCache {
     /// The Lamport time of each known event in this range, including compacted events and those with invalid
     /// names.
     pub fn ltimes(&self, range: Range<u64>) -> impl Iterator<Item = u64> {
-        let known = self.recent.keys().chain(&self.compacted).map(|(ltime, _)| *ltime);
+        let known = self.recent.keys().map(|(ltime, _)| *ltime);
+        let known = known.chain(self.compacted.iter().map(|compacted| compacted.ltime));
         let known = known.chain(self.non_utf8_ltimes.iter().copied());
         known.filter(move |ltime| range.contains(ltime))
     }
@@ -198,40 +288,12 @@ impl EventCache {
     }
 
     /// Compacts the events that predate both the ring and the compaction timer, which has just fired. They
-    /// have had time to reach all members.
-    pub fn compact_propagated_events(&mut self, admission: &mut Admission, cx: &mut Context) {
-        self.compact_before(admission, self.compaction_end());
+    /// have had time to reach all members. `now` is the cluster time.
+    pub fn compact_propagated_events(&mut self, cx: &mut Context, now: u64) {
+        self.compact_before(self.compaction_end(), now);
         self.propagated_before = self.clock_at_compaction_timer.take().unwrap_or_default();
         if self.propagated_before < self.ring_start() {
             self.start_compaction_timer(cx);
-        }
-    }
-
-    /// Compares a peer's events with the restored events that are withheld from peers.
-    pub fn compare_history(&self, admission: &Admission, ring: &[Option<WireSlot<'_>>]) -> HistoryMatch {
-        let mut same = 0;
-        let mut different = 0;
-        for slot in ring.iter().flatten() {
-            let keys = admission
-                .withheld_events
-                .range((slot.ltime, 0)..=(slot.ltime, u32::MAX));
-            let mut own = keys.filter_map(|key| self.recent.get(key)).peekable();
-            if own.peek().is_some() && !slot.events.is_empty() {
-                let is_theirs = |SeenEvent { name, payload, .. }: &SeenEvent| {
-                    slot.events.contains(&RingEvent { name, payload })
-                };
-                if own.any(|recent| is_theirs(&recent.event)) {
-                    same += 1;
-                } else {
-                    different += 1;
-                }
-            }
-        }
-
-        match (same, different) {
-            (0, 0) => HistoryMatch::Unknown,
-            _ if same > different => HistoryMatch::Same,
-            _ => HistoryMatch::Different,
         }
     }
 
@@ -240,43 +302,64 @@ impl EventCache {
         self.clock.time().saturating_sub(self.ring_len)
     }
 
-    /// Returns the index that a new event gets among those with its Lamport time, or `None` for a duplicate.
-    /// If the duplicate was withheld from peers, it is released, because this cluster evidently has it.
-    /// It then takes its predecessor from the arriving copy, which `previous` decodes.
-    pub fn index_if_new(
-        &mut self,
-        admission: &mut Admission,
-        event: &UserEvent<'_>,
-        previous: impl FnOnce() -> Option<Previous>,
-    ) -> Option<u32> {
-        let UserEvent {
-            ltime, name, payload, ..
-        } = *event;
-        let mut place = 0;
-        for (&(_, last), cached) in self.recent.range_mut((ltime, 0)..=(ltime, u32::MAX)) {
-            if *cached.event.name == *name && *cached.event.payload == *payload {
-                if admission.withheld_events.remove(&(ltime, last)) {
-                    // The restored link may lead to another cluster's event, for which peers would wait in vain.
-                    cached.previous = previous();
-                }
-                return None;
+    /// Looks for an event. A guessed stamp equals any other, but the copy with the same stamp and sender is preferred.
+    pub fn look_up(&self, event: &UserEvent<'_>) -> Lookup {
+        let ltime = event.ltime;
+        let mut found = Lookup::New(0);
+        for (&(_, place), CachedEvent { event: known, .. }) in
+            self.recent.range((ltime, 0)..=(ltime, u32::MAX))
+        {
+            let is_equal = *known.name == *event.name && *known.payload == *event.payload;
+            let sender = known.sender.as_deref().unwrap_or_default();
+            if is_equal && sender == event.sender && (sender.is_empty() || known.stamp == event.stamp) {
+                return Lookup::Cached(place);
             }
-            place = last + 1;
+            if is_equal && (sender.is_empty() || event.sender.is_empty()) {
+                found = Lookup::Cached(place);
+            } else if let Lookup::New(next) = &mut found {
+                *next = place + 1;
+            }
         }
 
-        let may_be_older = self.compacted.back().is_some_and(|(last, _)| ltime <= *last);
-        let is_older = || {
-            self.compacted
-                .binary_search(&(ltime, event_hash(ltime, name, payload)))
-                .is_ok()
-        };
-        (!may_be_older || !is_older()).then_some(place)
+        if matches!(found, Lookup::New(_)) && self.has_compacted(event) {
+            return Lookup::Compacted;
+        }
+        found
     }
 
-    /// Adds an event to the cache. Returns false if there is no room.
-    pub fn insert(&mut self, admission: &mut Admission, cx: &mut Context, event: SeenEvent) -> bool {
+    fn has_compacted(&self, event: &UserEvent<'_>) -> bool {
+        if self.compacted.back().is_none_or(|last| last.ltime < event.ltime) {
+            return false;
+        }
+        let key = (event.ltime, event_hash(event.ltime, event.name, event.payload));
+        let first = self
+            .compacted
+            .partition_point(|known| (known.ltime, known.hash) < key);
+        let mut equal = self
+            .compacted
+            .range(first..)
+            .take_while(|known| (known.ltime, known.hash) == key);
+        equal.any(|known| known.stamp == 0 || event.sender.is_empty() || known.stamp == event.stamp)
+    }
+
+    /// Replaces a cached event by a copy with another stamp, sender or role.
+    pub fn replace(&mut self, event: SeenEvent) {
+        if let Some(cached) = self.recent.get_mut(&(event.ltime, event.place)) {
+            self.bytes = self.bytes - event_size(&cached.event) + event_size(&event);
+            cached.event = event;
+        }
+    }
+
+    /// Adds an event to the cache. `now` is the cluster time. Returns false if there is no room.
+    pub fn insert(
+        &mut self,
+        cx: &mut Context,
+        event: SeenEvent,
+        previous: Option<Previous>,
+        now: u64,
+    ) -> bool {
         let SeenEvent { ltime, place, .. } = event;
-        if place >= MAX_EVENTS_PER_LTIME || !self.make_room(admission, cx, event_size(&event), ltime) {
+        if place >= MAX_EVENTS_PER_LTIME || !self.make_room(cx, event_size(&event), ltime, now) {
             return false;
         }
 
@@ -287,7 +370,7 @@ impl EventCache {
             CachedEvent {
                 event,
                 hash,
-                previous: None,
+                previous,
             },
         );
 
@@ -296,13 +379,6 @@ impl EventCache {
             self.start_compaction_timer(cx);
         }
         true
-    }
-
-    /// Stores the predecessor of a new event, so that push/pulls include it.
-    pub fn set_previous(&mut self, event: &SeenEvent, previous: Option<Previous>) {
-        if let Some(recent) = self.recent.get_mut(&(event.ltime, event.place)) {
-            recent.previous = previous;
-        }
     }
 
     /// Remembers the Lamport time of an event whose name is not UTF-8. Returns true if it is new.
@@ -315,48 +391,52 @@ impl EventCache {
     /// Compacts the oldest events until `added` more bytes fit. Returns false if that would compact events as
     /// new as `ltime`.
     ///
-    /// The snapshot cannot store a compacted event. So if one is still in the ring, the floor rises above it,
+    /// The snapshot cannot store a compacted event. So one that is still in the ring counts as forgotten,
     /// and the next run does not deliver it again.
-    fn make_room(&mut self, admission: &mut Admission, cx: &mut Context, added: usize, ltime: u64) -> bool {
+    fn make_room(&mut self, cx: &mut Context, added: usize, ltime: u64, now: u64) -> bool {
         while self.bytes + added > EVENT_RING_BYTES_MAX {
             let oldest = self.recent.keys().next().map(|(oldest, _)| *oldest);
             let Some(oldest) = oldest.filter(|oldest| *oldest < ltime) else {
                 return false;
             };
-            self.compact_before(admission, oldest + 1);
+            self.compact_before(oldest + 1, now);
             if oldest >= self.snapshot_start_ltime {
                 cx.emit_record(|| Record::ForgetEvents(oldest));
-                admission.raise_floor(oldest + 1);
+                self.mark_forgotten(oldest, now);
             }
         }
         true
     }
 
     /// Replaces all events before this Lamport time by their hashes, and drops expired and excess hashes.
-    fn compact_before(&mut self, admission: &mut Admission, until: u64) {
+    fn compact_before(&mut self, until: u64, now: u64) {
         while let Some(first) = self.recent.first_entry().filter(|first| first.key().0 < until) {
-            let CachedEvent { event, hash, .. } = first.remove();
-            self.bytes -= event_size(&event);
+            let cached = first.remove();
+            self.bytes -= event_size(&cached.event);
             // A withheld event leaves no hash, because that would change the digest that peers see.
-            if admission.withheld_events.remove(&(event.ltime, event.place)) {
-                admission.raise_floor(event.ltime + 1);
-                debug_assert!(admission.is_too_old(event.ltime, Source::Gossip, 0));
+            if cached.event.role == EventRole::Withheld {
+                self.mark_forgotten(cached.event.ltime, now);
                 continue;
             }
-            let entry = (event.ltime, hash);
+            let entry = cached.fingerprint();
             self.compacted
                 .insert(self.compacted.partition_point(|older| *older < entry), entry);
         }
 
         let start = self.window_start();
-        while let Some((ltime, _)) = self.compacted.front().copied()
+        while let Some(Fingerprint { ltime, .. }) = self.compacted.front().copied()
             && (ltime < start || self.compacted.len() > EVENT_HASHES_MAX)
         {
             self.compacted.pop_front();
             if ltime >= start {
-                admission.raise_floor(ltime + 1);
+                self.mark_forgotten(ltime, now);
             }
         }
+    }
+
+    fn mark_forgotten(&mut self, ltime: u64, now: u64) {
+        self.forgotten.floor = self.forgotten.floor.max(ltime + 1);
+        self.forgotten.since = self.forgotten.since.max(now);
     }
 
     /// Deletes the events that are older than the ring from the snapshot.
@@ -397,65 +477,27 @@ impl EventCache {
         self.window_len > self.ring_len && (is_catching_up || self.propagated_before < self.ring_start())
     }
 
-    /// The first Lamport time that the digest covers: the start of the ring, or earlier after a burst that
-    /// was longer than the ring.
-    fn digest_start(&self, admission: &Admission) -> u64 {
+    /// The first Lamport time that a digest may cover: the start of the ring, or earlier after a burst that was longer than
+    /// the ring.
+    pub fn digest_start(&self) -> u64 {
         let oldest = self.recent.keys().next().map_or(0, |(oldest, _)| *oldest);
-        admission
-            .floor()
-            .max(self.ring_start().min(self.propagated_before.max(oldest)))
+        self.ring_start().min(self.propagated_before.max(oldest))
     }
 
-    /// Appends a digest of this node's events: the number of Lamport times that it covers, the event clock,
-    /// and the sum of the events' hashes. The last two are truncated to 32 bits.
-    pub fn write_digest(&self, admission: &Admission, out: &mut Vec<u8>) {
-        let clock = self.clock.time();
-        let times = clock.saturating_sub(self.digest_start(admission));
-        let times = u16::try_from(times).unwrap_or(u16::MAX);
-        out.extend_from_slice(&times.to_be_bytes());
-        let sum = self.hash_sum(admission, clock.saturating_sub(times.into()));
-        for number in [clock as u32, sum] {
-            out.extend_from_slice(&number.to_be_bytes());
-        }
+    /// The fingerprints of the events from this Lamport time on that are not withheld.
+    pub fn fingerprints_since(&self, from: u64) -> impl Iterator<Item = Fingerprint> {
+        let first = self.compacted.partition_point(|compacted| compacted.ltime < from);
+        let recent = self.shareable_since(from).map(CachedEvent::fingerprint);
+        recent.chain(self.compacted.range(first..).copied())
     }
 
-    /// Returns true if a peer with this digest has the same events as this node. A digest that begins below
-    /// this node's floor may cover events that this node ignores, so then only a later clock is a difference.
-    pub fn matches_digest(&self, admission: &Admission, digest: &[u8]) -> bool {
-        let &[t0, t1, c0, c1, c2, c3, s0, s1, s2, s3] = digest else {
-            return true;
-        };
-        let times = u16::from_be_bytes([t0, t1]);
-        let sum = u32::from_be_bytes([s0, s1, s2, s3]);
-        let own = self.clock.time();
-        // Restore the peer's full clock from its low 32 bits. The digests differ if the clocks do, even with
-        // equal sums.
-        let ahead = u32::from_be_bytes([c0, c1, c2, c3]).wrapping_sub(own as u32) as i32;
-        let clock = own.saturating_add_signed(ahead.into());
-        let from = clock.saturating_sub(times.into());
-
-        // The first event has Lamport time 1, so a floor of 1 hides none.
-        if from.max(1) < admission.floor() {
-            return clock <= own;
-        }
-        clock == own && sum == self.hash_sum(admission, from)
-    }
-
-    /// The events from this Lamport time on that are not withheld from peers.
-    fn shareable_since(&self, admission: &Admission, from: u64) -> impl Iterator<Item = &CachedEvent> {
-        let recent = self.recent.range((from, 0)..);
-        recent.filter_map(|(key, event)| (!admission.withheld_events.contains(key)).then_some(event))
-    }
-
-    fn hash_sum(&self, admission: &Admission, from: u64) -> u32 {
-        let recent = self.shareable_since(admission, from).map(|recent| recent.hash);
-        let first = self.compacted.partition_point(|(ltime, _)| *ltime < from);
-        let older = self.compacted.range(first..).map(|(_, hash)| *hash);
-        recent.chain(older).fold(0, u32::wrapping_add)
+    fn shareable_since(&self, from: u64) -> impl Iterator<Item = &CachedEvent> {
+        let recent = self.recent.range((from, 0)..).map(|(_, cached)| cached);
+        recent.filter(|cached| cached.event.role != EventRole::Withheld)
     }
 
     /// The ring in the format of a push/pull. `with_older` appends the uncompacted events before the ring.
-    pub fn wire_ring(&self, admission: &Admission, with_older: bool) -> WireRing<'_> {
+    pub fn wire_ring(&self, with_older: bool) -> WireRing<'_> {
         let start = self.ring_start();
         let length = if with_older {
             self.window_len
@@ -466,7 +508,7 @@ impl EventCache {
 
         let mut slots: Vec<WireSlot<'_>> = Vec::new();
         let mut predecessors = Predecessors::default();
-        for CachedEvent { event, previous, .. } in self.shareable_since(admission, first) {
+        for CachedEvent { event, previous, .. } in self.shareable_since(first) {
             let ltime = event.ltime;
             let mut events = slots
                 .pop_if(|slot| slot.ltime == ltime)
@@ -478,6 +520,8 @@ impl EventCache {
             events.push(RingEvent {
                 name: &event.name,
                 payload: &event.payload,
+                sender: event.sender.as_deref().unwrap_or_default(),
+                stamp: event.stamp,
             });
             slots.push(WireSlot { ltime, events });
         }
@@ -497,19 +541,12 @@ impl EventCache {
         (ring, predecessors)
     }
 
-    pub fn check_invariants(&self, admission: &Admission) {
-        debug_assert!(self.bytes <= EVENT_RING_BYTES_MAX);
+    pub fn check_invariants(&self) {
         debug_assert_eq!(self.bytes == 0, self.recent.is_empty());
         debug_assert!(self.compacted.len() <= EVENT_HASHES_MAX);
         debug_assert!(
             self.snapshot_start_ltime <= self.ring_start(),
             "the store lacks a part of the ring"
-        );
-        // Events are compacted oldest first, so it is enough to check the oldest.
-        let oldest = admission.withheld_events.first();
-        debug_assert!(
-            oldest.is_none_or(|key| self.recent.contains_key(key)),
-            "a withheld event is forgotten"
         );
     }
 

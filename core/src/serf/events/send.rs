@@ -2,16 +2,16 @@
 //!
 //! See [`crate::serf::events`] for the term *early event*.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::UserEvents;
-use super::admission::Source;
-use super::last_cluster::ClusterMatch;
 use super::order::deliver_event;
+use super::remembered::Lookup;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
 use crate::serf::limits::USER_EVENT_HARD_LIMIT;
-use crate::swim::members::Facts;
+use crate::serf::memory::{EventRole, SeenEvent};
 use crate::time::Time;
 use crate::wire::previous::Previous;
 use crate::wire::{SerfMessage, UserEvent};
@@ -32,8 +32,6 @@ pub(in crate::serf) struct JoinProgress {
     pub expects_peer: bool,
     /// True once the first attempt to join has ended, whether it succeeded or not.
     pub has_attempt_ended: bool,
-    /// The longest wait for a missing event.
-    pub gap_timeout: Duration,
 }
 
 impl UserEvents {
@@ -53,6 +51,7 @@ impl UserEvents {
     pub fn send(
         &mut self,
         cx: &mut Context,
+        members: usize,
         name: &str,
         payload: &[u8],
         coalesce: bool,
@@ -61,52 +60,39 @@ impl UserEvents {
             return Err("Serf can't send events after Leave or Shutdown".to_owned());
         }
 
-        let configured = cx.config.user_event_size_limit;
-        let check = |size: usize, what: &str, hard: &str, when: &str| {
-            let (kind, limit) = match size {
-                _ if size > configured => ("configured", configured),
-                _ if size > USER_EVENT_HARD_LIMIT => (hard, USER_EVENT_HARD_LIMIT),
-                _ => return Ok(()),
-            };
-            Err(format!(
-                "{what} exceeds {kind} limit of {limit} bytes {when} encoding"
-            ))
-        };
-        check(name.len() + payload.len(), "user event", "sane", "before")?;
-        let event = UserEvent {
+        let mut event = UserEvent {
             ltime: self.cache.clock.time(),
             name,
             payload,
             coalesce,
+            ..UserEvent::default()
         };
-        let message = user_message(&SerfMessage::UserEvent(event));
-        check(message.len() - 1, "encoded user event", "reasonable", "after")?;
-
+        check_size(&event, cx.config.user_event_size_limit)?;
+        event.stamp = self.install.clock.next_stamp(cx.now);
         if self.early.is_queueing(cx.now) {
-            return self.early.push(cx, name, payload, coalesce);
+            return self.early.push(cx, &event);
         }
 
-        let reuses_ltime = self.reusable_ltime.take().is_some_and(|(opened, by, at)| {
-            let is_open = opened + 1 == self.cache.clock.time()
-                && !self
-                    .admission
-                    .is_too_old(opened, Source::NotGossip, self.cache.window_start());
-            // With the same Lamport time, an identical event would be dropped as a duplicate, although its
+        event.ltime = if self.ties_with_peers_event(cx.now, &event) {
+            self.cache.clock.reuse_latest_stamp()
+        } else {
+            self.cache.clock.stamp()
+        };
+        let role = self.role_of_new_event(cx, members);
+        self.publish(cx, event, Some(role), false);
+        Ok(())
+    }
+
+    /// Returns true if the event reuses the newest Lamport time, so that receivers coalesce it with a peer's.
+    fn ties_with_peers_event(&mut self, now: Time, event: &UserEvent<'_>) -> bool {
+        self.reusable_ltime.take().is_some_and(|(opened, by, at)| {
+            let is_open = opened + 1 == self.cache.clock.time() && opened >= self.floor();
+            // With the same Lamport time, Serf would drop an identical event as a duplicate, although its
             // handlers may have run before it was sent.
             let mut others = self.cache.events_since(opened);
-            let repeats = others.all(|other| *other.name == *name && *other.payload == *payload);
-            coalesce && *by == *name && is_open && cx.now.since(at) < LTIME_REUSE_PERIOD && !repeats
-        });
-        let clock = &mut self.cache.clock;
-        let ltime = if reuses_ltime {
-            clock.reuse_latest_stamp()
-        } else {
-            clock.stamp()
-        };
-        let event = UserEvent { ltime, ..event };
-        let previous = self.accept_own(cx, event, false);
-        self.sent.gossip_now(cx, event, previous);
-        Ok(())
+            let repeats = others.all(|other| *other.name == *event.name && *other.payload == *event.payload);
+            event.coalesce && *by == *event.name && is_open && now.since(at) < LTIME_REUSE_PERIOD && !repeats
+        })
     }
 
     /// Starts to queue this node's events until it has joined, if it `expects_join`.
@@ -114,7 +100,7 @@ impl UserEvents {
         self.early.enable(expects_join);
     }
 
-    /// Stops queueing events once the node has joined and caught up. Call this after each input.
+    /// Stops queueing events once the node has joined. Call this after each input.
     pub fn update_join_progress(&mut self, cx: &Context, progress: JoinProgress) {
         let now = cx.now;
         let is_current = if progress.has_peer {
@@ -124,24 +110,10 @@ impl UserEvents {
         };
         self.early.expects_peer = progress.expects_peer;
         // A user who joins the node to its own address gives up its former members.
-        self.is_sole_survivor = progress.has_finished_joining && !self.last_cluster.has_met_peer();
-        let has_joined = self.is_sole_survivor || (is_current && progress.has_attempt_ended);
-        let gap_wait = self.longest_gap_wait(cx, progress);
+        let is_sole_survivor = progress.has_finished_joining && !self.has_met_peer();
+        let has_joined = is_sole_survivor || (is_current && progress.has_attempt_ended);
         self.early
-            .update_join_progress(now, progress.has_peer, has_joined, gap_wait);
-    }
-
-    /// How long after the first peer's answer the early events may wait for a missing event; `None` if none is missing.
-    fn longest_gap_wait(&self, cx: &Context, progress: JoinProgress) -> Option<Duration> {
-        if !progress.has_peer || !self.early.is_waiting() {
-            None
-        } else if self.gap_before_held_events(cx).is_some() {
-            // An event that arrives within the first timeout is released within the second.
-            Some(progress.gap_timeout.saturating_mul(2))
-        } else {
-            // A peer that has restarted too sends its clock before it passes on its stored events.
-            self.gap_before_clock(cx).map(|_| progress.gap_timeout)
-        }
+            .update_join_progress(now, progress.has_peer, has_joined);
     }
 
     /// Makes the queued events due, unless the next run can take them over.
@@ -154,100 +126,131 @@ impl UserEvents {
         self.early.len()
     }
 
-    /// The number of early events that were dropped, because they may not be meant for the current members.
-    pub fn dropped_early_event_count(&self) -> usize {
-        self.early.dropped_count
+    /// Stops holding this node's own events for its listeners, because no next run will deliver them.
+    pub fn release_own_events(&mut self, now: Time) {
+        if self.ordering.holds_own_event() {
+            self.ordering.expire_gaps(now);
+        }
     }
 
     /// Assigns Lamport times to the queued events whose wait is over, and sends them. Delivers the overdue others locally.
-    pub fn send_early_events(&mut self, cx: &mut Context) {
+    pub fn send_early_events(&mut self, cx: &mut Context, members: usize) {
         if self.is_stopped {
             return;
         }
-        let cluster = match self.last_cluster.cluster_match() {
-            ClusterMatch::Unknown if self.is_sole_survivor => ClusterMatch::Same,
-            cluster => cluster,
-        };
-        let is_among_strangers = cluster == ClusterMatch::Unknown && self.last_cluster.has_met_peer();
-        self.early.hide_restored_from_next_run(cx, is_among_strangers);
-
-        while let Some(queued) = self.early.pop_sendable(cx, cluster) {
-            self.skip_ltimes_of_dropped_events();
+        while let Some(queued) = self.early.pop_sendable(cx) {
             let is_delayed = queued.must_drop_coalesce_flag(cx);
             let event = UserEvent {
                 ltime: self.cache.clock.stamp(),
                 name: &queued.event.name,
                 payload: &queued.event.payload,
                 coalesce: queued.event.coalesce && !is_delayed,
+                sender: "",
+                stamp: queued.event.stamp,
             };
-            let previous = self.accept_own(cx, event, queued.event.is_handled);
-            if is_delayed {
-                self.sent.gossip_paced(cx, event, previous);
-            } else {
-                self.sent.gossip_now(cx, event, previous);
-            }
+            let role = (!queued.event.is_handled).then(|| self.role_of_new_event(cx, members));
+            self.publish(cx, event, role, is_delayed);
         }
-        self.skip_ltimes_of_dropped_events();
-        self.early.deliver_overdue(cx, self.cache.clock.time());
+        self.early
+            .deliver_overdue(cx, &self.install, self.cache.clock.time());
         self.early.set_timer(cx);
     }
 
-    /// Returns true if this node has handled events that still wait for its first peer.
-    pub fn has_handled_events_for_first_peer(&self) -> bool {
-        self.early.has_handled_events() && !self.last_cluster.has_met_peer() && !self.is_stopped
-    }
-
-    /// Drops the queued events that this node has already handled, because its first peer was installed after them.
-    pub fn drop_handled_early_events(&mut self, cx: &mut Context) {
-        self.early.drop_handled(cx);
-        self.skip_ltimes_of_dropped_events();
-    }
-
-    /// Advances the clock past the Lamport times that handlers have seen with dropped events. A handler that lets the
-    /// newest event win would otherwise skip the next ones.
-    fn skip_ltimes_of_dropped_events(&mut self) {
-        let end = self.early.dropped_ltimes_end();
-        if self.cache.clock.time() < end {
-            self.cache.clock.witness(end - 1);
-            self.ordering.skip_unused_ltimes(end);
+    /// Decides whether this node's listeners get its newest event at once. Just after the first contact of a run they wait
+    /// for the events that the node has missed, which would otherwise undo the new one.
+    fn role_of_new_event(&self, cx: &Context, members: usize) -> EventRole {
+        let timeout = cx.config.profile.gap_timeout(members);
+        let has_just_joined = self.met_peer_at.is_some_and(|(at, _)| cx.now.since(at) < timeout);
+        let is_behind = has_just_joined && self.ordering.is_behind(cx, &self.cache, self.floor());
+        if is_behind || self.ordering.holds_own_event() {
+            EventRole::SentUnhandled
+        } else {
+            EventRole::Sent
         }
     }
 
-    /// Caches and stores an event of this node, and delivers it locally unless it `is_handled`. Returns a reference to the
-    /// node's previous event, if push/pulls still carry that one.
-    fn accept_own(&mut self, cx: &mut Context, event: UserEvent<'_>, is_handled: bool) -> Option<Previous> {
-        let previous = self
-            .sent
-            .last()
-            .or_else(|| self.predecessor_from_last_run())
-            .filter(|last| last.ltime >= self.cache.ring_start());
-        // The event bypasses the reorder buffer: the caller is told that it was sent, so it must be stored
-        // now.
-        if let Some(seen) = self.accept(cx, &event, Source::NotGossip, || previous) {
-            self.cache.set_previous(&seen, previous);
-            if is_handled {
-                self.cache.write_to_snapshot(cx, &seen);
+    /// Caches, stores and gossips an event of this node that has got its Lamport time. `role` is `None` if the node's listeners
+    /// have already had the event.
+    fn publish(&mut self, cx: &mut Context, event: UserEvent<'_>, role: Option<EventRole>, is_delayed: bool) {
+        let has_stamp = cx.is_repair_enabled() && !self.install.is_upgraded();
+        let sender = has_stamp.then(|| Arc::clone(&cx.facts.name));
+        if has_stamp {
+            self.install.note_own_event(event.stamp);
+        }
+        self.install.clock.witness_stamp(cx.now, event.stamp);
+
+        let message = UserEvent {
+            sender: sender.as_deref().unwrap_or_default(),
+            stamp: if has_stamp { event.stamp } else { 0 },
+            ..event
+        };
+        let previous = self.predecessor(cx);
+        if let Lookup::New(place) = self.cache.look_up(&message) {
+            let seen = SeenEvent {
+                ltime: event.ltime,
+                place,
+                name: event.name.into(),
+                payload: event.payload.into(),
+                stamp: event.stamp,
+                sender: sender.clone(),
+                role: role.unwrap_or(EventRole::Sent),
+            };
+            self.cache
+                .insert(cx, seen.clone(), previous, self.install.clock.read(cx.now));
+            self.ordering.needs_delivery_pass = true;
+            if role == Some(EventRole::Sent) {
+                deliver_event(cx, &mut self.cache, &self.install, seen, event.coalesce);
             } else {
-                deliver_event(cx, &self.cache, seen, event.coalesce);
+                self.cache.write_to_snapshot(cx, &seen);
+                if role.is_some() {
+                    self.ordering.push(cx.now, seen, event.coalesce, None);
+                }
             }
         }
-        previous
+
+        if is_delayed {
+            self.sent.gossip_paced(cx, message, previous);
+        } else {
+            self.sent.gossip_now(cx, message, previous);
+        }
     }
 
-    /// The predecessor of this run's first event, which leads peers to the events of the last run. `None` if
-    /// this node is unlikely to supply those, because peers would then hold all events for the gap timeout.
-    fn predecessor_from_last_run(&self) -> Option<Previous> {
-        let end = self.cache.restored_chain_end?;
-        let is_disowned = end.ltime < self.admission.next_run_floor();
-        let will_share = self.admission.withheld_events.is_empty() || self.last_cluster.expects_to_rejoin();
-        (will_share && !is_disowned).then_some(end)
+    /// A reference to this node's previous event, if its push/pulls carry that one. Peers would otherwise hold all events for
+    /// the gap timeout.
+    fn predecessor(&self, cx: &Context) -> Option<Previous> {
+        let previous = match self.sent.last() {
+            None if cx.is_repair_enabled() && !self.is_in_doubt() => self.cache.last_own_event(),
+            last => last,
+        };
+        previous.filter(|previous| previous.ltime >= self.cache.ring_start())
     }
 
     /// Makes the next event use a new Lamport time, because a member that has just joined skips those already
     /// in use. Also records the clock at that join for the catch-up.
-    pub fn handle_member_joined(&mut self, facts: &Facts) {
-        self.last_cluster.handle_member_joined(&self.admission, facts);
+    pub fn handle_member_joined(&mut self) {
         self.reusable_ltime = None;
         self.absence.handle_member_joined(self.cache.clock.time());
     }
+}
+
+/// Checks an event without its stamp and sender against the limits, with Serf's messages.
+fn check_size(event: &UserEvent<'_>, configured: usize) -> Result<(), String> {
+    let check = |size: usize, what: &str, hard: &str, when: &str| {
+        let (kind, limit) = match size {
+            _ if size > configured => ("configured", configured),
+            _ if size > USER_EVENT_HARD_LIMIT => (hard, USER_EVENT_HARD_LIMIT),
+            _ => return Ok(()),
+        };
+        Err(format!(
+            "{what} exceeds {kind} limit of {limit} bytes {when} encoding"
+        ))
+    };
+    check(
+        event.name.len() + event.payload.len(),
+        "user event",
+        "sane",
+        "before",
+    )?;
+    let message = user_message(&SerfMessage::UserEvent(*event));
+    check(message.len() - 1, "encoded user event", "reasonable", "after")
 }

@@ -53,26 +53,13 @@ impl Dialer {
             .collect()
     }
 
-    /// Joins a host for a user. At this run's first contact, it treats events like `-retry-join`. Later it skips none,
-    /// like a reconnect, even if the cluster has forgotten this node.
-    pub fn join_after_lockout(
-        &mut self,
-        cx: &mut Context,
-        members: &MemberList,
-        id: CommandId,
-        host: SocketAddr,
-    ) {
+    /// Joins a host of this node's own cluster for a user.
+    pub fn join_after_lockout(&mut self, cx: &mut Context, id: CommandId, host: SocketAddr) {
         if cx.is_leaving {
             cx.answer_command(id, Answer::Failed(JOIN_AFTER_LEAVE_ERROR.to_owned()));
             return;
         }
 
-        let ignore_old = !members.has_completed_push_pull() && !cx.config.replay;
-        self.start_join(
-            cx,
-            JoinPurpose::AfterLockout(id),
-            vec![unnamed_contact(host)],
-            ignore_old,
-        );
+        self.start_join(cx, JoinPurpose::AfterLockout(id), vec![unnamed_contact(host)]);
     }
 }

@@ -10,6 +10,7 @@
 //! | seeds: the addresses of `-join` and `-retry-join` | whenever they are not members |
 //! | nodes that mDNS discovery finds | when it finds them |
 //! | the first member to return from a long partition | once |
+//! | any member | once, when this node is no longer in doubt about its cluster |
 //! | a node that pings this one | while this node is alone |
 //!
 //! After a crash of the whole cluster, members can form separate groups that know nothing of each other. That
@@ -59,19 +60,15 @@ const JOIN_AFTER_LEAVE_ERROR: &str = "Serf can't Join after Leave or Shutdown";
 #[derive(Debug)]
 enum JoinPurpose {
     /// A user has given the command.
-    Command {
-        id: CommandId,
-        /// The live or failed members that were listed at the targets' addresses.
-        known_targets: Vec<Arc<str>>,
-    },
+    Command(CommandId),
     /// A user has given this node the key of its own cluster.
     AfterLockout(CommandId),
     /// An automatic join that [`Targets`] has scheduled.
     Dial(Dial),
     /// An attempt of `-retry-join`, with the resolved addresses of its seeds.
     RetryJoin(Vec<LookedUp>),
-    /// A partition has healed.
-    PartitionHealed,
+    /// A partition has healed, or this node has found out which cluster it is in.
+    Sync,
 }
 
 /// Joins nodes without a user's command. Decides when to dial which node, and handles the results.
@@ -135,7 +132,7 @@ impl Dialer {
 
     /// Returns true if seeds are configured, or a user's join is in progress.
     pub fn has_hosts_to_join(&self) -> bool {
-        let is_command = |purpose: &JoinPurpose| matches!(purpose, JoinPurpose::Command { .. });
+        let is_command = |purpose: &JoinPurpose| matches!(purpose, JoinPurpose::Command(_));
         !self.seeds.names().is_empty() || self.joins.values().any(is_command)
     }
 
@@ -156,59 +153,32 @@ impl Dialer {
     }
 
     /// Joins these nodes for a user. The command is answered once each node has answered or failed.
-    pub fn join(
-        &mut self,
-        cx: &mut Context,
-        members: &MemberList,
-        id: CommandId,
-        targets: Vec<JoinTarget>,
-        ignore_old: bool,
-    ) {
+    pub fn join(&mut self, cx: &mut Context, id: CommandId, targets: Vec<JoinTarget>) {
         if cx.is_leaving {
             cx.answer_command(id, Answer::Failed(JOIN_AFTER_LEAVE_ERROR.to_owned()));
             return;
         }
 
-        let known_targets = targets
-            .iter()
-            .filter_map(|target| members.live_or_failed_at(target.addr).cloned())
-            .collect();
-        let targets = targets
-            .into_iter()
-            .map(|target| unnamed_contact(target.addr))
-            .collect();
-        self.start_join(
-            cx,
-            JoinPurpose::Command { id, known_targets },
-            targets,
-            ignore_old,
-        );
+        let targets = targets.into_iter().map(|target| unnamed_contact(target.addr));
+        self.start_join(cx, JoinPurpose::Command(id), targets.collect());
     }
 
-    /// Returns true if a user is joining this node, which was a live or failed member before that.
-    pub fn is_known_join_target(&self, name: &str) -> bool {
-        self.joins.values().any(|purpose| match purpose {
-            JoinPurpose::Command { known_targets, .. } => known_targets.iter().any(|known| **known == *name),
-            _ => false,
-        })
+    /// The joins in progress.
+    pub fn open_joins(&self) -> impl Iterator<Item = JoinId> {
+        self.joins.keys().copied()
     }
 
-    /// Starts a join. With `ignore_old`, user events from before the join are ignored.
-    fn start_join(
-        &mut self,
-        cx: &mut Context,
-        purpose: JoinPurpose,
-        targets: Vec<Contact>,
-        ignore_old: bool,
-    ) {
+    /// Stops dialling the members of the last run, because this node is in another cluster now.
+    pub fn forget_last_cluster(&mut self) {
+        self.is_rejoining = false;
+        self.targets.clear();
+    }
+
+    fn start_join(&mut self, cx: &mut Context, purpose: JoinPurpose, targets: Vec<Contact>) {
         self.last_join_id += 1;
         let id = JoinId(self.last_join_id);
         self.joins.insert(id, purpose);
-        cx.swim_requests.push_back(SwimRequest::Join {
-            id,
-            targets,
-            ignore_old,
-        });
+        cx.swim_requests.push_back(SwimRequest::Join { id, targets });
     }
 
     /// Handles the result of a join. Returns true if this node has to broadcast a join intent: a user's
@@ -224,12 +194,12 @@ impl Dialer {
         let purpose = self.joins.remove(&id);
         // A user may join the wrong cluster by accident. The errors of such a join say nothing about this
         // node's own cluster.
-        if !matches!(purpose, Some(JoinPurpose::Command { .. })) {
+        if !matches!(purpose, Some(JoinPurpose::Command(_))) {
             self.refusals.record_join_result(cx, members, contacted, &errors);
         }
 
         let by_user = match purpose {
-            Some(JoinPurpose::Command { id, .. } | JoinPurpose::AfterLockout(id)) => {
+            Some(JoinPurpose::Command(id) | JoinPurpose::AfterLockout(id)) => {
                 self.key_may_explain_failed_join |=
                     errors.iter().any(|(_, failure)| failure.may_be_due_to_key());
                 let errors = errors.into_iter();
@@ -246,7 +216,7 @@ impl Dialer {
                 self.end_retry_join(cx, members, &looked_up, contacted, &errors);
                 true
             }
-            Some(JoinPurpose::PartitionHealed) | None => false,
+            Some(JoinPurpose::Sync) | None => false,
         };
         by_user && contacted > 0
     }
@@ -278,12 +248,11 @@ impl Dialer {
         self.start_due_dials(cx, members);
     }
 
-    /// Starts a push/pull with the first member that returns after a partition. Gossip would bring back the
-    /// others only one by one, and a load balancer would meanwhile send all traffic to the first.
-    pub fn sync_after_partition(&mut self, cx: &mut Context, member: &Facts) {
+    /// Starts a push/pull with a member at once.
+    pub fn sync_with(&mut self, cx: &mut Context, member: &Facts) {
         if !cx.is_leaving {
             let contact = KnownNode::new(member, cx.now).contact();
-            self.start_join(cx, JoinPurpose::PartitionHealed, vec![contact], false);
+            self.start_join(cx, JoinPurpose::Sync, vec![contact]);
         }
     }
 
@@ -423,12 +392,7 @@ impl Dialer {
             }
         };
 
-        // A discovered node, or a seed while no other member is known, is this node's first contact with a
-        // cluster.
-        let is_first =
-            matches!(dial, Dial::Discovered(_)) || matches!(dial, Dial::Seed { .. }) && members.len() <= 1;
-        let ignore_old = is_first && !replay;
-        self.start_join(cx, JoinPurpose::Dial(dial), contacts, ignore_old);
+        self.start_join(cx, JoinPurpose::Dial(dial), contacts);
     }
 
     fn end_dial(

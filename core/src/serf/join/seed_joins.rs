@@ -123,7 +123,7 @@ impl Dialer {
         let all_found = looked_up.iter().all(|seed| seed.found.is_ok());
         if !others.is_empty() {
             let others = others.into_iter().map(unnamed_contact).collect();
-            self.start_join(cx, JoinPurpose::RetryJoin(looked_up), others, !cx.config.replay);
+            self.start_join(cx, JoinPurpose::RetryJoin(looked_up), others);
         } else if !all_found || itself.is_empty() {
             let itself = [(me, Failure::new(Cause::Local, "that address is this node itself"))];
             self.end_retry_join(cx, members, &looked_up, 0, &itself);

@@ -72,8 +72,7 @@ impl Serf {
 
     pub(crate) fn join_after_lockout(&mut self, now: Time, id: CommandId, host: SocketAddr) {
         self.cx.now = now;
-        self.dialer
-            .join_after_lockout(&mut self.cx, &self.members, id, host);
+        self.dialer.join_after_lockout(&mut self.cx, id, host);
     }
 
     pub(crate) fn name_at(&self, addr: SocketAddr) -> Arc<str> {

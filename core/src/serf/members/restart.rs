@@ -55,6 +55,32 @@ impl MemberList {
         }
     }
 
+    /// Forgets the members of the last run that have not reappeared, because this node is in another cluster now.
+    pub fn forget_last_cluster(&mut self, cx: &mut Context) {
+        let restored = self
+            .gone_since
+            .iter()
+            .filter(|(_, since)| **since <= self.started_at);
+        let restored: Vec<MemberId> = restored.map(|(id, _)| *id).collect();
+        for id in restored {
+            self.erase(cx, id, false);
+        }
+
+        let unlisted = self.missing_since_restart().chain(self.lost_members());
+        let unlisted = unlisted.map(|record| &record.facts.name);
+        let unlisted: Vec<Arc<str>> = unlisted
+            .chain(self.inherited_failures.unresolved_names())
+            .cloned()
+            .collect();
+        self.alive_in_last_run.clear();
+        for name in &unlisted {
+            self.reaped_to_redial.forget(name);
+            self.inherited_failures.take(name);
+        }
+        self.changes_outside_table += 1;
+        self.write_unlisted_to_snapshot(cx, unlisted);
+    }
+
     /// The members that were alive in the last run, including those that have reappeared. Empty after
     /// [`MemberList::expire_missing_members`].
     pub fn alive_in_last_run(&self) -> impl Iterator<Item = &MemberRecord> {

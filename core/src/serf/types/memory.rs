@@ -12,6 +12,7 @@ use std::sync::Arc;
 use super::{MemberStatus, QueryKey};
 use crate::swim::members::Facts;
 use crate::time::Time;
+use crate::wire::Founded;
 
 /// The state with which a node starts. A new node has the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,17 +28,84 @@ pub struct PersistedState {
     pub queries: Vec<QueryKey>,
     /// This node's user events that wait for its join, in any order.
     pub early_events: Vec<EarlyEvent>,
+    /// When the node joined, and which cluster. `None` for a new node, and in a snapshot of Serf or Fyrd 0.2.0.
+    pub install: Option<InstallRecord>,
 }
 
 impl PersistedState {
-    /// Forgets the other members, and returns their names.
-    ///
-    /// Call this after a graceful leave without a rejoin. Also call it if the state belongs to another node,
-    /// as on a cloned disk, because that node may be in another cluster. The clocks, events and queries stay,
-    /// because other nodes may have seen them.
+    /// The Lamport time before which the node ignores user events, unless their stamps show that they are new.
+    pub fn event_floor(&self) -> u64 {
+        let join_floor = self.install.map_or(0, |install| install.floor);
+        self.marks.event_floor.max(join_floor)
+    }
+
+    /// Forgets the other members, and returns their names. Call this after a graceful leave without a rejoin.
     pub fn forget_members(&mut self) -> Vec<Arc<str>> {
         let members = self.members.drain(..);
         members.map(|member| Arc::clone(&member.facts.name)).collect()
+    }
+
+    /// Makes this the state of a node that has never joined a cluster, and returns the records that change its store in the
+    /// same way. The clocks and queries stay, because other nodes may have seen them.
+    ///
+    /// Call this if the state belongs to another node, as on a cloned disk, because that node may be in another cluster.
+    pub fn begin_new_install(&mut self) -> Vec<Record> {
+        let mut records: Vec<Record> = self
+            .forget_members()
+            .into_iter()
+            .map(Record::ForgetMember)
+            .collect();
+        records.extend(
+            self.events
+                .drain(..)
+                .map(|event| Record::ForgetEvents(event.ltime)),
+        );
+        records.extend(
+            self.early_events
+                .drain(..)
+                .map(|event| Record::ForgetEarlyEvent(event.number)),
+        );
+        self.install = self.install.map(InstallRecord::without_cluster);
+        records.extend(self.install.map(Record::Install));
+        records
+    }
+}
+
+/// What decides which user events a node handles (docs/internals/user-events.md#which-events-a-host-handles). An *install*
+/// is one store in one cluster. Cluster times count milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InstallRecord {
+    /// The cluster time at `recorded_at`.
+    pub time: u64,
+    /// When the record was made, on the node's clock.
+    pub recorded_at: Time,
+    /// The cluster time of the first contact. Events that are stamped after it are handled.
+    pub since: Option<u64>,
+    /// The first peer's event clock. Events from this Lamport time on are kept and passed on.
+    pub floor: u64,
+    /// True if the install was made by Serf or Fyrd 0.2.0, or first met one of those. It handles all events from `floor` on.
+    pub trusts_floor: bool,
+    /// True if the events below `floor` are kept too, because the install comes from a snapshot without events.
+    pub keeps_all_events: bool,
+    /// The founding times of the cluster.
+    pub founded: Founded,
+    /// The cluster time at which a peer was last heard.
+    pub last_contact: u64,
+    /// A hash of the seeds with which the node last reached its cluster.
+    pub seeds_hash: u64,
+    /// True if the node has met a peer, and has yet to decide whether that is in its cluster.
+    pub is_in_doubt: bool,
+}
+
+impl InstallRecord {
+    /// The record of a new install on the same disk. Only the times stay.
+    pub(crate) fn without_cluster(self) -> InstallRecord {
+        InstallRecord {
+            time: self.time,
+            recorded_at: self.recorded_at,
+            last_contact: self.last_contact,
+            ..InstallRecord::default()
+        }
     }
 }
 
@@ -53,9 +121,8 @@ pub struct Marks {
     pub event: u64,
     /// The Lamport time of the next query.
     pub query: u64,
-    /// User events before this Lamport time are ignored. A restarted node raises it after a push/pull with
-    /// unknown hosts, and lowers it again if it then finds its old cluster. If a store keeps the higher
-    /// value, the next run neither forwards nor accepts the events below it.
+    /// The store lacks user events before this Lamport time, so a duplicate would not be recognised. Without an
+    /// [`InstallRecord`] it is also the floor of the first join, and falls once the node has made that record.
     pub event_floor: u64,
     /// Queries before this Lamport time are ignored.
     pub query_floor: u64,
@@ -89,7 +156,7 @@ pub struct MemberRecord {
 }
 
 /// A user event that was handled, or that this node has decided to ignore.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenEvent {
     /// The event's Lamport time.
     pub ltime: u64,
@@ -99,6 +166,33 @@ pub struct SeenEvent {
     pub name: Box<str>,
     /// The event's payload.
     pub payload: Box<[u8]>,
+    /// The cluster time at which the event was accepted; 0 in a snapshot of Fyrd 0.2.0.
+    pub stamp: u64,
+    /// The sender's name; `None` if the stamp is a guess.
+    pub sender: Option<Arc<str>>,
+    /// What the node still has to do with the event.
+    pub role: EventRole,
+}
+
+impl SeenEvent {
+    /// The stamp, unless it is a guess.
+    pub(crate) fn senders_stamp(&self) -> Option<u64> {
+        self.sender.is_some().then_some(self.stamp)
+    }
+}
+
+/// A node's part in a user event. The sender's name cannot show it, because any member can use any name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EventRole {
+    /// The node has received the event, and passes it on.
+    #[default]
+    Received,
+    /// The node has received the event under a key that it no longer has. It passes the event on only if a peer has it too.
+    Withheld,
+    /// The node has sent the event.
+    Sent,
+    /// The node has sent the event, but its own listeners still wait for earlier ones.
+    SentUnhandled,
 }
 
 /// A user event that this node has accepted before its join. It has no Lamport time yet.
@@ -110,6 +204,8 @@ pub struct EarlyEvent {
     pub name: String,
     /// The event's payload.
     pub payload: Vec<u8>,
+    /// The cluster time at which the event was accepted; 0 in a snapshot of Fyrd 0.2.0.
+    pub stamp: u64,
     /// True if receivers may coalesce the event.
     pub coalesce: bool,
     /// True if this node's own listeners have had the event, so that only the other members still need it.
@@ -136,6 +232,8 @@ pub enum Record {
     EarlyEvent(EarlyEvent),
     /// The early event with this number no longer waits.
     ForgetEarlyEvent(u64),
+    /// The present state of the install. It precedes each new commit.
+    Install(InstallRecord),
 }
 
 /// Ends an atomic batch of records. The store must write all of them or none, so that no stored record is
@@ -161,6 +259,7 @@ pub struct InMemoryStore {
     events: BTreeMap<(u64, u32), SeenEvent>,
     queries: BTreeSet<QueryKey>,
     early_events: BTreeMap<u64, EarlyEvent>,
+    install: Option<InstallRecord>,
 }
 
 impl InMemoryStore {
@@ -192,6 +291,7 @@ impl InMemoryStore {
             Record::ForgetEarlyEvent(number) => {
                 self.early_events.remove(&number);
             }
+            Record::Install(install) => self.install = Some(install),
         }
     }
 
@@ -203,6 +303,7 @@ impl InMemoryStore {
             events: self.events.values().cloned().collect(),
             queries: self.queries.iter().copied().collect(),
             early_events: self.early_events.values().cloned().collect(),
+            install: self.install,
         }
     }
 }

@@ -232,7 +232,14 @@ pub enum Command {
     Join {
         /// The nodes to contact.
         targets: Vec<JoinTarget>,
-        /// True if user events from before the join are ignored.
+        /// True if user events from before the join are ignored. It matters only at the node's first contact.
+        ignore_old: bool,
+    },
+    /// Like [`Command::Join`], for the configured seeds. Unlike a user's join, it does not suggest that the node was moved to
+    /// another cluster.
+    #[doc(hidden)]
+    JoinSeeds {
+        targets: Vec<JoinTarget>,
         ignore_old: bool,
     },
     /// Leave gracefully. The answer comes when the leave is complete.

@@ -94,7 +94,10 @@ impl Detector {
         let liveness = &mut self.liveness;
         match cx.pending_requests.get(ack.seq_no) {
             _ if is_own => {}
-            Some(Purpose::Probe) => self.prober.handle_ack(cx, liveness, from, ack),
+            Some(Purpose::Probe) => {
+                cx.delegate.heard_cluster_time(cx.now, ack.cluster_time);
+                self.prober.handle_ack(cx, liveness, from, ack);
+            }
             Some(Purpose::Relay(_)) => answers::end_relay(cx, &mut liveness.view, ack.seq_no, true),
             Some(
                 Purpose::Suspect(_)
@@ -131,8 +134,9 @@ impl Detector {
         match message {
             StreamMessage::PushPull(remote) => {
                 let request = Ranges::of(remote.user_state);
+                let requests = self.joins.requests(None);
                 if !request.is_last {
-                    cx.delegate.prepare_reply(remote.user_state);
+                    cx.delegate.prepare_reply(cx.now, remote.user_state, requests);
                     let plain = accepts_ranges.then(|| ranges::answer(cx, members, remote, &request));
                     let plain = plain.flatten();
                     let plain = plain.unwrap_or_else(|| self.reply_cache.answer(cx, members, remote));
@@ -142,7 +146,7 @@ impl Detector {
                 // state; its reply is a full list, which makes the peer send its own.
                 let is_full = request == Ranges::default();
                 if is_full || (accepts_ranges && !request.is_read_only) {
-                    push_pull::merge_request(cx, &mut self.liveness, from, remote);
+                    push_pull::merge_request(cx, &mut self.liveness, from, remote, requests);
                 }
             }
             StreamMessage::Ping(ping) if answers::is_from_itself(cx, ping) => {
@@ -193,7 +197,8 @@ impl Detector {
             }
             Exchange::PushPull(peer) => {
                 let list = push_pull::peer_state_in(result);
-                match list.and_then(|list| push_pull::merge_reply(cx, &mut self.liveness, list, false)) {
+                let requests = self.joins.requests(None);
+                match list.and_then(|list| push_pull::merge_reply(cx, &mut self.liveness, list, requests)) {
                     Ok(()) => {
                         cx.peer_errors.repeats.over(PeerError::PushPull, &peer.name);
                         self.liveness.note_reached_at(cx, peer.socket());
@@ -245,7 +250,7 @@ impl Detector {
     ) -> Result<(), Failure> {
         let is_partial =
             self.joins.began_alone(id) && push_pull::peer_lacks_many_members(cx, self.members(), list);
-        push_pull::merge_reply(cx, &mut self.liveness, list, self.joins.ignores_old(id))?;
+        push_pull::merge_reply(cx, &mut self.liveness, list, self.joins.requests(Some((id, to))))?;
         if !push_pull::lists_this_node(cx, list) {
             cx.delegate.came_back();
         }

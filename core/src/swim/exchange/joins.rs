@@ -15,7 +15,7 @@ use tracing::{debug, warn};
 use crate::addr::RawAddr;
 use crate::bounds::MAX_PARALLEL_JOINS;
 use crate::envelope::Mismatch;
-use crate::swim::delegate::{Contact, JoinId};
+use crate::swim::delegate::{Contact, JoinId, JoinRequests};
 use crate::swim::exchange::downloads::{Downloads, ReadyTarget};
 use crate::swim::exchange::full_list::encode_state;
 use crate::swim::exchange::ranges;
@@ -24,6 +24,7 @@ use crate::swim::members::{Members, State};
 use crate::swim::pending::{Exchange, Purpose, StreamPingResult};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, PeerError, encoded};
+use crate::time::Time;
 use crate::wire::message::{PushPull, StreamMessage};
 
 /// How far joins may proceed. They are restricted while this node has no tested address to announce.
@@ -55,7 +56,6 @@ pub fn port_timeout(cx: &Context<'_>) -> Duration {
 struct Join {
     waiting: VecDeque<Contact>,
     running: usize,
-    ignore_old: bool,
     /// True if this node had no other member when the join began.
     began_alone: bool,
     /// For each target that has acked a ping, whether it accepts range digests. This saves a second ping after
@@ -73,6 +73,8 @@ pub struct Joins {
     /// The number of previews that may run at a time. A timer raises it; it is 0 while that timer is not set.
     max_previews: usize,
     downloads: Downloads,
+    /// When each push/pull that is under way was sent. Previews do not count, because they announce nothing.
+    requested_at: BTreeMap<(JoinId, SocketAddr), Time>,
     /// The last node that could not be joined because its encryption differs.
     pub mismatch: Option<(SocketAddr, Mismatch)>,
 }
@@ -87,14 +89,12 @@ impl Joins {
         members: &Members,
         id: JoinId,
         targets: Vec<Contact>,
-        ignore_old: bool,
         mode: JoinMode,
     ) {
         self.mode = mode;
         let join = Join {
             waiting: targets.into(),
             running: 0,
-            ignore_old,
             began_alone: !members.has_others(),
             accepts_ranges: BTreeMap::new(),
             contacted: 0,
@@ -197,10 +197,14 @@ impl Joins {
                 let seq_no = cx.pending_requests.open(Purpose::Join(id, to, name.clone()));
                 cx.ping_over_stream(to, &name, seq_no, timeout);
             } else if !ranges::are_worthwhile(cx, members) {
+                if self.mode == JoinMode::Open {
+                    self.requested_at.insert((id, to), cx.now);
+                }
                 dial(cx, members, id, to, self.mode);
             } else if self.mode == JoinMode::Open && ranges::is_new_and_alone(cx, members) {
                 // This node skips all events that a target has when the request arrives. During a ping to a
                 // distant target, a near one would already list this node, and scripts would send it events.
+                self.requested_at.insert((id, to), cx.now);
                 ranges::request(cx, members, Exchange::Join(id, to), to);
             } else if let Some(&accepts_ranges) = join.accepts_ranges.get(&to) {
                 ready.push((to, accepts_ranges));
@@ -329,6 +333,9 @@ impl Joins {
     fn start_due_push_pulls(&mut self, cx: &mut Context<'_>, members: &Members) {
         let is_preview = self.mode != JoinMode::Open;
         for target in self.downloads.take_due(cx, members, is_preview) {
+            if !is_preview {
+                self.requested_at.insert((target.join, target.addr), cx.now);
+            }
             if target.accepts_ranges && ranges::are_worthwhile(cx, members) {
                 let exchange = exchange_for(target.join, target.addr, self.mode);
                 ranges::request(cx, members, exchange, target.addr);
@@ -360,14 +367,22 @@ impl Joins {
                 Err(reason) => join.errors.push((to, reason)),
             }
         }
+        self.requested_at.remove(&(id, to));
         self.downloads.end(id, to);
         self.start_due_push_pulls(cx, members);
         self.advance(cx, members, id);
     }
 
-    /// Returns true if this join ignores user events that are older than the join.
-    pub fn ignores_old(&self, id: JoinId) -> bool {
-        self.open.get(&id).is_some_and(|join| join.ignore_old)
+    /// The push/pulls that are under way. `answered` is the one whose reply has just arrived, if any.
+    pub fn requests(&self, answered: Option<(JoinId, SocketAddr)>) -> JoinRequests {
+        let others = self
+            .requested_at
+            .iter()
+            .filter(|(target, _)| Some(**target) != answered);
+        JoinRequests {
+            answered: answered.and_then(|target| self.requested_at.get(&target).copied()),
+            oldest_unanswered: others.map(|(_, at)| *at).min(),
+        }
     }
 
     pub fn began_alone(&self, id: JoinId) -> bool {
@@ -452,7 +467,6 @@ fn unidentified_failure(cx: &mut Context<'_>, members: &Members, to: SocketAddr,
 mod tests {
     use super::*;
     use crate::swim::testing::{alive, start};
-    use crate::time::Time;
 
     #[test]
     fn the_join_error_suggests_a_wrong_label_unless_the_member_has_left() {

@@ -10,6 +10,7 @@ use tracing::{error, warn};
 use super::full_list::{encode_list, encode_state};
 use super::ranges::{self, LARGE_EVENT_RING_BYTES, MIN_MEMBERS_FOR_RANGES};
 use crate::names::IdSet;
+use crate::swim::delegate::JoinRequests;
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::liveness::Liveness;
 use crate::swim::members::version::{self, NodeVersions};
@@ -122,15 +123,14 @@ pub fn lists_this_node(cx: &Context<'_>, remote: &PushPull<'_>) -> bool {
     remote.nodes.iter().any(is_here)
 }
 
-/// Merges the answer to a push/pull that this node has started. With `ignore_old`, user events that are older
-/// than the push/pull are ignored.
+/// Merges the answer to a push/pull that this node has started.
 pub fn merge_reply(
     cx: &mut Context<'_>,
     liveness: &mut Liveness,
     remote: &PushPull<'_>,
-    ignore_old: bool,
+    requests: JoinRequests,
 ) -> Result<(), Failure> {
-    merge(cx, liveness, remote, StateSource::Reply { ignore_old }).map_err(Failure::protocol)
+    merge(cx, liveness, remote, requests).map_err(Failure::protocol)
 }
 
 /// Extracts the peer's state from the result of a push/pull. Any other reply is an error.
@@ -150,9 +150,15 @@ pub fn peer_state_in<'a>(
 }
 
 /// Merges the state of a peer that has started a push/pull with this node.
-pub fn merge_request(cx: &mut Context<'_>, liveness: &mut Liveness, from: SocketAddr, remote: &PushPull<'_>) {
+pub fn merge_request(
+    cx: &mut Context<'_>,
+    liveness: &mut Liveness,
+    from: SocketAddr,
+    remote: &PushPull<'_>,
+    requests: JoinRequests,
+) {
     let peer = from.ip().to_string();
-    match merge(cx, liveness, remote, StateSource::Request) {
+    match merge(cx, liveness, remote, requests) {
         Ok(()) => cx.peer_errors.repeats.over(PeerError::PushPull, &peer),
         Err(reason) if cx.peer_errors.repeats.again(PeerError::PushPull, &peer) => {
             error!(target: "memberlist", "Failed push/pull merge: {reason} from={from}");
@@ -161,18 +167,12 @@ pub fn merge_request(cx: &mut Context<'_>, liveness: &mut Liveness, from: Socket
     }
 }
 
-/// Whether a peer's state came in the request or in the reply of a push/pull.
-enum StateSource {
-    Request,
-    Reply { ignore_old: bool },
-}
-
 /// Merges the state of a peer. If the protocol versions of any node are incompatible, nothing is merged.
 fn merge(
     cx: &mut Context<'_>,
     liveness: &mut Liveness,
     remote: &PushPull<'_>,
-    side: StateSource,
+    requests: JoinRequests,
 ) -> Result<(), String> {
     let theirs = remote.nodes.iter().map(|node| NodeVersions {
         name: node.name,
@@ -195,12 +195,9 @@ fn merge(
         cx.timers.set(at, Timer::AfterJoin);
     }
     liveness.merge_list(cx, &remote.nodes, is_catching_up);
-    cx.delegate.peer_listed(&remote.nodes);
 
-    match side {
-        _ if remote.user_state.is_empty() => {}
-        StateSource::Request => cx.delegate.merge_request(cx.now, remote.user_state),
-        StateSource::Reply { ignore_old } => cx.delegate.merge_state(cx.now, remote.user_state, ignore_old),
+    if !remote.user_state.is_empty() {
+        cx.delegate.merge_state(cx.now, remote.user_state, requests);
     }
     Ok(())
 }

@@ -18,9 +18,10 @@ use crate::swim::members::{Members, Record};
 use crate::swim::pending::Exchange;
 use crate::swim::range_request::{List, Request};
 use crate::swim::{Context, encoded};
+use crate::wire::EventFilter;
 use crate::wire::contents::{Contents, Layout, Subject, Summary};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
-use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, NO_EVENTS, Ranges, SAME, SENT};
+use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, Ranges, SAME, SENT};
 
 /// A list with fewer members is sent in full, because that costs less than the additional streams.
 pub(super) const MIN_MEMBERS_FOR_RANGES: usize = 12;
@@ -43,7 +44,6 @@ impl List {
         let with_withheld = cx.delegate.state_with_withheld_events();
         List {
             nodes: listed(members).cloned().collect(),
-            has_withheld_events: with_withheld.is_some(),
             state: with_withheld.unwrap_or_else(|| cx.delegate.local_state(with_older_events)),
             unmet: cx.delegate.unmet(),
         }
@@ -117,15 +117,15 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
     let is_read_only = matches!(exchange, Exchange::Preview(..));
     let me = Subject::member(&cx.config.facts.name);
     // A preview reads only the members, and a new node would download the events only to skip them.
-    let event_floor = if is_read_only || is_new_and_alone(cx, members) {
-        NO_EVENTS
+    let event_filter = if is_read_only || is_new_and_alone(cx, members) {
+        EventFilter::NONE
     } else {
-        cx.delegate.event_floor()
+        cx.delegate.event_filter()
     };
 
     let expected = List::expected(cx, members);
     let mut contents = expected.contents();
-    contents.retain_events(|ltime| ltime >= event_floor);
+    contents.filter_events(event_filter);
     let layout = Layout::fitting(&contents);
     let digests: Vec<u8> = contents
         .summaries(layout)
@@ -142,7 +142,8 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
     let ranges = Ranges {
         digests: &digests,
         event_ranges: layout.event_ranges() as u32,
-        event_floor,
+        event_floor: event_filter.floor,
+        since: event_filter.since,
         own: layout.range(me) as u32,
         is_read_only,
         ..Ranges::default()
@@ -153,7 +154,7 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
         to,
         expected,
         layout,
-        event_floor,
+        event_filter,
         announced: (!is_read_only).then_some(announced),
         round,
     };
@@ -178,7 +179,7 @@ pub fn answer(
         .delegate
         .local_state(cx.delegate.wants_older_events(remote.user_state));
     let mut contents = contents_of(listed(members), &state);
-    contents.retain_events(|ltime| ltime >= request.event_floor);
+    contents.filter_events(request.event_filter());
 
     let summaries = contents.summaries(layout);
     let pairs = summaries.iter().zip(request.digests.chunks(DIGEST_LEN));
@@ -191,9 +192,11 @@ pub fn answer(
     }
 
     contents.retain(|subject| verdicts[layout.range(subject)] == SENT);
+    let event_filter = cx.delegate.event_filter();
     let ranges = Ranges {
         verdicts: &verdicts,
-        event_floor: cx.delegate.event_floor(),
+        event_floor: event_filter.floor,
+        since: event_filter.since,
         ..Ranges::default()
     };
     Some(encode(contents, remote.join, ranges))
@@ -233,16 +236,14 @@ impl Request {
         })
     }
 
-    /// Reconstructs the peer's full state from the ranges that it has sent and those that matched. Deferred
-    /// ranges are missing. `state` is the buffer for the delegate's part.
+    /// Reconstructs the peer's state from the ranges that it has sent and those that matched. Deferred ranges are
+    /// missing, and so are the events that this node already has. `state` is the buffer for the delegate's part.
     pub fn restore<'a>(&'a self, reply: &Reply<'a>, state: &'a mut Vec<u8>) -> PushPull<'a> {
         let mut same = self.expected.contents();
         same.retain_hashed();
-        // A restarted node recognises its cluster by the events that both have. Any other node would only drop them.
-        same.retain_events(|ltime| self.expected.has_withheld_events && ltime >= self.event_floor);
         same.retain(|subject| reply.ranges.verdicts[self.layout.range(subject)] == SAME);
         let mut contents = reply.contents.clone();
-        contents.extend(same);
+        contents.add_members_of(same);
         PushPull {
             refused: reply.message.refused,
             ..contents.into_message(reply.message.join, Ranges::default(), state)
@@ -266,9 +267,8 @@ impl Request {
     }
 
     fn push_full_list(&self, cx: &mut Context<'_>, members: &Members) {
-        if self.event_floor == NO_EVENTS {
-            // A new node does not read the reply. It would download the events again, and count as a member
-            // before its other seeds have shown which events are old.
+        if self.event_filter == EventFilter::NONE {
+            // A new node does not read the reply. It would download the events again.
             let plain = full_list::encode_state(cx, members, false, false);
             cx.dial(Exchange::FollowUp, self.to, plain, cx.config.profile.tcp_timeout);
         } else {
@@ -284,7 +284,7 @@ impl Request {
         let state = cx.delegate.local_state(false);
         let mut contents = contents_of(listed(members), &state);
         contents.retain(|subject| reply.ranges.verdicts[layout.range(subject)] == SENT);
-        contents.retain_events(|ltime| ltime >= reply.ranges.event_floor);
+        contents.filter_events(reply.ranges.event_filter());
 
         let mut theirs = reply.contents.hashes();
         theirs.insert(Subject::member(&cx.config.facts.name), announced);

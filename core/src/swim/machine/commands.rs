@@ -31,13 +31,11 @@ impl Swim {
 
     /// Begins a join: starts a push/pull with every target, several at a time. When all have ended,
     /// [`Delegate::join_ended`](crate::swim::delegate::Delegate::join_ended) is called.
-    pub fn join(&mut self, cx: &mut Context<'_>, id: JoinId, targets: Vec<Contact>, ignore_old: bool) {
+    pub fn join(&mut self, cx: &mut Context<'_>, id: JoinId, targets: Vec<Contact>) {
         self.path.address_selector.note_join_targets(cx, &targets);
         let members = &self.detector.liveness.view.members;
         let mode = self.path.address_selector.join_mode();
-        self.detector
-            .joins
-            .begin(cx, members, id, targets, ignore_old, mode);
+        self.detector.joins.begin(cx, members, id, targets, mode);
     }
 
     /// Announces new metadata of this node. `token` is reported by `Swim::take_finished_broadcasts` when the

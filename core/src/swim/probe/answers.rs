@@ -54,6 +54,7 @@ impl Responder {
             let ack = Ack {
                 seq_no,
                 payload: &cx.delegate.ack_payload(),
+                cluster_time: cx.delegate.cluster_time(cx.now),
                 digest: &repair::own_digest(cx, &mut view.members),
                 turn,
             };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use fyrd_core::node::memory::PersistedState;
 use fyrd_core::serf::MemberStatus;
-use fyrd_core::swim::members::Facts;
+use fyrd_core::time::Time;
 use fyrd_core::wire::InstallId;
 use fyrd_keys::Keyring;
 use tracing::{info, warn};
@@ -39,7 +39,9 @@ pub struct Restored {
     /// Identifies the snapshot to other members.
     pub install_id: Option<InstallId>,
     /// The members that the node has left, and does not rejoin.
-    pub former_members: Vec<Arc<Facts>>,
+    pub former_members: Vec<Arc<str>>,
+    /// The time since the Unix epoch at which the last run wrote the snapshot.
+    pub last_write: Option<Time>,
     /// Records the state of this run.
     pub recorder: Option<Recorder>,
     /// Reports the state of the snapshot.
@@ -61,6 +63,10 @@ impl Restored {
         let (mut loaded, recorder) = open_reserved(config, lock, clock::to_unix(clock::now()))?;
         for member in &mut loaded.memory.members {
             member.since = clock::from_unix(member.since);
+        }
+
+        if let Some(install) = &mut loaded.memory.install {
+            install.recorded_at = clock::from_unix(install.recorded_at);
         }
 
         if let Some(backup) = &loaded.imported {
@@ -98,6 +104,7 @@ impl Restored {
             key: loaded.key,
             install_id: loaded.install_id,
             former_members: loaded.former_members,
+            last_write: loaded.last_write,
             watch: Some(recorder.watch()),
             recorder: Some(recorder),
         })

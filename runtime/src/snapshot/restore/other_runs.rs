@@ -81,6 +81,11 @@ pub(super) fn skip_later_runs(
             && share_a_member(&later.members, &state.members, ignores_ports)
         {
             state.marks = max_marks(state.marks, skipping_history(later.marks));
+            // Events that are stamped after the last write pass any floor.
+            if let (Some(install), Some(later)) = (&mut state.install, later.install) {
+                install.time = install.time.max(later.time);
+                install.recorded_at = later.recorded_at;
+            }
         }
     }
     state.marks.event > event_clock

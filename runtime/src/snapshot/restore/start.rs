@@ -25,7 +25,6 @@ use crate::snapshot::recorder::Recorder;
 use crate::snapshot::runs::{Run, RunId};
 use crate::snapshot::worker::{self, Progress, Worker};
 use crate::snapshot::{Loaded, SnapshotConfig, import};
-use fyrd_core::node::memory::Record;
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::time::Time;
 use fyrd_core::wire::InstallId;
@@ -95,15 +94,6 @@ fn open_directory(
     }
     let runs = resumable_runs(stored_runs, is_bypassed || has_later_run, &mut changes, loaded);
     let skips_rejoin = loaded.left && !config.rejoin.applies(loaded.stop);
-    if loaded.is_foreign || is_bypassed || has_later_run {
-        drop_early_events(
-            "it belongs to another node, or is out of date",
-            &mut changes,
-            loaded,
-        );
-    } else if skips_rejoin && loaded.stop.is_none() {
-        drop_early_events("this node has left its cluster permanently", &mut changes, loaded);
-    }
     if matches!(&store, Ok(Some(store)) if store.has_outdated_runs()) {
         let path = path.display();
         loaded.warnings.push(format!(
@@ -116,6 +106,7 @@ fn open_directory(
         changes.stop = loaded.stop;
     }
     changes.marks = loaded.memory.marks;
+    changes.install = loaded.memory.install;
 
     let written_at = worker::now();
     let disk = match store {
@@ -149,7 +140,7 @@ fn open_directory(
         .count();
     loaded.former_members = former_members
         .iter()
-        .map(|member| Arc::clone(&member.facts))
+        .map(|member| Arc::clone(&member.facts.name))
         .collect();
     let mut recorder = spawn_worker(config, loaded, Some(directory), owner, disk, runs)?;
     recorder.keep_former_members(former_members, loaded.stop);
@@ -177,9 +168,7 @@ fn forget_outdated_state(path: &Path, changes: &mut Batch, loaded: &mut Loaded) 
          discarding its members ({}); use -join to join a cluster",
         loaded.memory.members.len()
     ));
-    for name in loaded.memory.forget_members() {
-        changes.note(Record::ForgetMember(name));
-    }
+    begin_new_install(changes, loaded);
     loaded.memory.marks = other_runs::skipping_history(loaded.memory.marks);
 }
 
@@ -190,6 +179,7 @@ fn load_persisted_state(image: &Image, path: &Path, now: Time, loaded: &mut Load
     loaded.left = image.left;
     loaded.stop = image.checkpoint.stop;
     loaded.key = image.checkpoint.key;
+    loaded.last_write = (image.checkpoint.written > 0).then(|| Time::from_nanos(image.checkpoint.written));
     if image.is_intact && invalid > 0 {
         let path = path.display();
         loaded.warnings.push(format!(
@@ -198,7 +188,7 @@ fn load_persisted_state(image: &Image, path: &Path, now: Time, loaded: &mut Load
     }
 }
 
-/// Returns `node` as the snapshot's new owner. If another node wrote the snapshot, drops its members from
+/// Returns `node` as the snapshot's new owner. If another node wrote the snapshot, drops its members and events from
 /// `loaded` and adds their removal to `changes`.
 fn take_ownership(
     previous: Owner,
@@ -217,9 +207,7 @@ fn take_ownership(
             node,
             loaded.memory.members.len()
         ));
-        for name in loaded.memory.forget_members() {
-            changes.note(Record::ForgetMember(name));
-        }
+        begin_new_install(changes, loaded);
     }
 
     let identity = if loaded.is_foreign || previous.identity == UNKNOWN_IDENTITY {
@@ -269,16 +257,16 @@ fn resumable_runs(
     Runs::new(own)
 }
 
-/// Removes the events that wait for the join from `loaded`, and adds their removal to `changes`.
-fn drop_early_events(reason: &str, changes: &mut Batch, loaded: &mut Loaded) {
-    for event in mem::take(&mut loaded.memory.early_events) {
-        changes.note(Record::ForgetEarlyEvent(event.number));
-        // Handlers have seen a Lamport time with this event, so no other event may get it.
-        loaded.memory.marks.event += u64::from(event.is_handled);
+/// Removes the members and the user events from `loaded`, and adds their removal to `changes`.
+fn begin_new_install(changes: &mut Batch, loaded: &mut Loaded) {
+    for event in &loaded.memory.early_events {
         loaded.warnings.push(format!(
-            "dropping user event '{}' in the snapshot, which waited for a join: {reason}",
+            "dropping user event '{}' in the snapshot, which waited for a join: it belongs to another node, or is out of date",
             event.name.escape_debug()
         ));
+    }
+    for record in loaded.memory.begin_new_install() {
+        changes.note(record);
     }
 }
 
