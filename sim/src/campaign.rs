@@ -12,6 +12,7 @@ mod inject;
 mod journal;
 mod manual_joins;
 mod networks;
+pub mod operations;
 mod plan;
 mod reboots;
 mod reinstalls;

@@ -147,6 +147,22 @@ impl Store {
         self.left = false;
     }
 
+    /// Keeps only the members and the clocks, and raises the floors to the clocks, as the import of Serf's snapshot does.
+    pub fn convert_to_serf(&mut self) {
+        let stored = self.persisted_state();
+        self.contents = Contents::default();
+        for member in stored.members {
+            self.contents.apply(Record::Member(member));
+        }
+
+        self.flushed = Marks {
+            event_floor: stored.marks.event,
+            query_floor: stored.marks.query,
+            ..stored.marks
+        };
+        self.contents.mark(self.flushed);
+    }
+
     /// Takes the notifications that the node has not received yet.
     pub fn take_notifications(&mut self) -> VecDeque<StoreStatus> {
         std::mem::take(&mut self.notifications)

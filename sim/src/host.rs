@@ -8,6 +8,8 @@ mod io;
 pub mod keys;
 #[cfg(feature = "campaign")]
 pub(crate) mod sent;
+#[cfg(feature = "campaign")]
+mod steps;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -68,6 +70,12 @@ pub struct Host {
     /// from the next start.
     #[doc(hidden)]
     pub has_seeds: bool,
+    /// A hash of the seed strings in the host's configuration. Takes effect at the next start.
+    #[doc(hidden)]
+    pub seeds_hash: u64,
+    /// How far the host's wall clock is ahead of the true time. It is read at a start, and at each write of the snapshot.
+    #[doc(hidden)]
+    pub wall_clock_error_ms: i64,
     /// The ports that the host keeps for guests. Takes effect at the next start.
     pub gateway: Option<GatewayLimits>,
     /// The site of the host. Takes effect at the next start.
@@ -127,6 +135,8 @@ impl Host {
             may_need_gateway: false,
             follows_addresses: false,
             has_seeds: false,
+            seeds_hash: 0,
+            wall_clock_error_ms: 0,
             gateway: None,
             site: None,
             keys: keys::Keys::default(),
@@ -312,6 +322,8 @@ impl Host {
         let sought = members.filter(|member| member.status == MemberStatus::Alive);
         self.snapshot_peers = sought.map(|member| Arc::clone(&member.facts.name)).collect();
 
+        #[cfg(feature = "campaign")]
+        self.log_start(net, &config);
         self.transport.life += 1;
         self.power = Power::Up;
         self.is_silent = false;
@@ -395,6 +407,8 @@ impl Host {
     pub(super) fn crash(&mut self, net: &mut Net) {
         #[cfg(feature = "campaign")]
         self.note_crash(net);
+        #[cfg(feature = "campaign")]
+        net.note_step(self.id, crate::history::Step::Stopped);
         self.store.crash(net);
         if self.config.records {
             self.forgotten
@@ -458,6 +472,8 @@ impl Host {
     pub(super) fn command(&mut self, net: &mut Net, command: Command) -> CommandId {
         assert_eq!(self.power, Power::Up, "only a running host takes commands");
         let id = net.next_command();
+        #[cfg(feature = "campaign")]
+        self.log_command(net, id, &command);
         #[cfg(feature = "campaign")]
         self.sent.note_command(self.clock(net), id, &command);
         self.call(net, |endpoint, now| endpoint.handle_command(now, id, command));
@@ -539,6 +555,8 @@ impl Host {
                 net.trace
                     .note(net.now, "event", self.id.0, format!("{event:?}").as_bytes());
                 self.trace_thresholds(net);
+                #[cfg(feature = "campaign")]
+                self.log_delivery(net, &event);
                 #[cfg(feature = "campaign")]
                 if self.note_unstamped_delivery(net, &event) {
                     return;

@@ -20,6 +20,8 @@ pub mod check;
 mod config;
 mod disk;
 mod event;
+#[cfg(feature = "campaign")]
+mod history;
 pub mod host;
 pub mod link;
 mod net;
@@ -39,6 +41,7 @@ pub use disk::Disk;
 pub use event::Power;
 #[cfg(feature = "campaign")]
 pub use host::fault;
+pub use host::install::OldSnapshot;
 pub use net::{Net, Tapped};
 pub use transport::Counters;
 

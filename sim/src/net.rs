@@ -77,6 +77,8 @@ pub struct Net {
     /// The names under which a host has restarted without the snapshot of that name.
     #[cfg(feature = "campaign")]
     pub(super) reinstalled: std::collections::BTreeSet<String>,
+    #[cfg(feature = "campaign")]
+    pub(super) history: Option<crate::history::History>,
     pub(super) tap: Option<Vec<Tapped>>,
     tunnels: Tunnels,
     interfaces: Interfaces,
@@ -106,6 +108,8 @@ impl Net {
             pool: FactsPool::shared(),
             #[cfg(feature = "campaign")]
             reinstalled: std::collections::BTreeSet::new(),
+            #[cfg(feature = "campaign")]
+            history: None,
             tap: None,
             tunnels: Tunnels::default(),
             interfaces: Interfaces::default(),

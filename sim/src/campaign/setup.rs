@@ -189,7 +189,7 @@ impl Run {
 }
 
 /// A built-in profile without the mechanisms that Serf lacks.
-fn serf_profile(base: &str) -> Profile {
+pub(super) fn serf_profile(base: &str) -> Profile {
     let text = format!("base = '{base}'\nas_serf = true");
     let mut profile = Profile::parse("serf", &text).expect("a valid profile");
     profile.refinements.notices_pauses = false;

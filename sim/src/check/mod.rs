@@ -25,6 +25,7 @@ mod queries;
 mod reinstalls;
 mod rotation;
 mod secrecy;
+mod since_join;
 mod stored;
 mod theft;
 
@@ -40,6 +41,7 @@ pub use queries::QueriesComplete;
 pub use reinstalls::{CatchesUp, NoOldEvents};
 pub use rotation::{QuietRotation, Readable, SurvivesReboot};
 pub use secrecy::Sealed;
+pub use since_join::SinceJoin;
 pub use stored::{DurableClocks, HandledOnce, Recorded};
 pub use theft::{ManualRekeySucceeds, TrueSuccess};
 

@@ -1,17 +1,31 @@
-//! Changes of a host's installation: a new disk, or a new name. Both give its snapshot another install ID.
+//! Changes of a host's installation: a new disk, a new name, another cluster, or the snapshot of an old version.
 
 use rand::RngExt;
 
 use super::Host;
 use crate::event::Power;
+#[cfg(feature = "campaign")]
+use crate::history::Step;
 use crate::{HostId, World};
 use fyrd_core::wire::InstallId;
+
+/// The program that has written a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OldSnapshot {
+    /// Serf stores members and clocks, but no events. It ignores all events below its stored clock.
+    Serf,
+    /// Fyrd 0.2.0.
+    Fyrd020,
+}
 
 impl World {
     /// Gives a host that is down an empty disk. It keeps its name, its address and its configured keys.
     pub fn replace_disk(&mut self, id: HostId) {
         self.hosts[id.0].erase_disk();
         self.hosts[id.0].last_primary = None;
+        #[cfg(feature = "campaign")]
+        self.net.note_step(id, Step::NewDisk);
         self.renew_install_id(id);
     }
 
@@ -26,7 +40,37 @@ impl World {
         host.sent.note_lost_snapshot();
         host.is_renamed = true;
         self.net.rename(id, name);
+        #[cfg(feature = "campaign")]
+        self.net.note_step(id, Step::Renamed);
         self.renew_install_id(id);
+    }
+
+    /// Gives a host that is down the key of the cluster with this number. It keeps its disk. Hosts begin in cluster 0.
+    #[cfg(feature = "campaign")]
+    pub fn move_to_cluster(&mut self, id: HostId, cluster: usize, key: fyrd_keys::Key) {
+        assert_eq!(
+            self.hosts[id.0].power,
+            Power::Down,
+            "only a host that is down can move"
+        );
+        self.set_key(id, Some(key));
+        self.net.note_step(id, Step::Moved(cluster));
+    }
+
+    /// Reduces the snapshot of a host that is down to what an old version would have stored.
+    pub fn convert_snapshot(&mut self, id: HostId, kind: OldSnapshot) {
+        let host = &mut self.hosts[id.0];
+        assert_eq!(host.power, Power::Down, "a running host writes its snapshot");
+        match kind {
+            OldSnapshot::Serf => {
+                host.store.convert_to_serf();
+                #[cfg(feature = "campaign")]
+                host.sent.note_lost_snapshot();
+            }
+            OldSnapshot::Fyrd020 => {}
+        }
+        #[cfg(feature = "campaign")]
+        self.net.note_step(id, Step::SnapshotConverted(kind));
     }
 
     fn renew_install_id(&mut self, id: HostId) {

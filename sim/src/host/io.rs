@@ -6,6 +6,8 @@ use rand::RngExt;
 
 use super::Host;
 use crate::event::{Arrival, Connection, Power, Segment};
+#[cfg(feature = "campaign")]
+use crate::history::Request;
 use crate::net::{Net, ReplyPath, closed};
 use crate::transport::{Plaintext, assemble};
 use fyrd_core::endpoint::{Endpoint, Link, LinkEvent, Output, Rejection};
@@ -83,6 +85,11 @@ impl Host {
     }
 
     fn apply_output(&mut self, net: &mut Net, output: Output, plain: Option<Plaintext>) {
+        #[cfg(feature = "campaign")]
+        if let Output::Dial { id, .. } = &output {
+            net.note_dial(self.request(*id), plain.as_ref());
+        }
+
         let transport = &mut self.transport;
         match output {
             Output::Transmit { link, to, bytes } => transport.send(net, link, to, bytes, plain),
@@ -150,6 +157,15 @@ impl Host {
                     life,
                     exchange,
                 };
+                #[cfg(feature = "campaign")]
+                net.note_request(
+                    Request {
+                        dialler: from,
+                        life,
+                        exchange,
+                    },
+                    self.id,
+                );
                 self.receive_request(net, link, path, bytes);
             }
             Arrival::AtGuestPort(port, arrival) => self.receive(net, Link::GuestPort(port), *arrival),
@@ -192,6 +208,16 @@ impl Host {
         let Some(exchange) = self.transport.exchanges.remove(&id) else {
             return;
         };
+
+        #[cfg(feature = "campaign")]
+        {
+            let responder = if result.is_ok() {
+                net.host_at(exchange.to)
+            } else {
+                None
+            };
+            net.note_reply(self.request(id), responder);
+        }
 
         let noted: &[u8] = result
             .as_ref()

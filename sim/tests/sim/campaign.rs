@@ -12,10 +12,12 @@
 //! FYRD_SEEDS=10000 cargo test --release --test sim -- --ignored --nocapture fresh_seeds
 //! ```
 
+mod operations;
 mod regressions;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -169,15 +171,26 @@ fn has(plan: &Plan, fits: impl Fn(&HostPlan) -> bool) -> bool {
     plan.hosts[..plan.nodes].iter().any(fits)
 }
 
-/// Runs these seeds on all CPUs. Returns the outcomes in the order of the seeds.
 pub(crate) fn run_seeds(seeds: Range<u64>) -> Vec<Outcome> {
+    run_in_parallel(seeds, campaign::run)
+}
+
+/// Runs these seeds on all CPUs, and names a seed that panics. Returns the outcomes in the order of the seeds.
+fn run_in_parallel<T: Send>(seeds: Range<u64>, run: impl Fn(u64) -> T + Sync) -> Vec<T> {
+    let run_one = |seed| {
+        let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| run(seed)));
+        (
+            seed,
+            outcome.unwrap_or_else(|_| panic!("seed {seed} has panicked")),
+        )
+    };
     let next = AtomicU64::new(seeds.start);
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut outcomes: Vec<Outcome> = std::thread::scope(|scope| {
+    let outcomes: BTreeMap<u64, T> = std::thread::scope(|scope| {
         let work = || {
             let own = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
             own.take_while(|seed| seeds.contains(seed))
-                .map(run)
+                .map(run_one)
                 .collect::<Vec<_>>()
         };
         let handles: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
@@ -186,14 +199,20 @@ pub(crate) fn run_seeds(seeds: Range<u64>) -> Vec<Outcome> {
             .map(|handle| handle.join().expect("no world panics"));
         joined.flatten().collect()
     });
-
-    outcomes.sort_by_key(|outcome| outcome.seed);
-    outcomes
+    outcomes.into_values().collect()
 }
 
-/// Runs one world, and names its seed if it panics.
-fn run(seed: u64) -> Outcome {
-    std::panic::catch_unwind(|| campaign::run(seed)).unwrap_or_else(|_| panic!("seed {seed} has panicked"))
+fn seed_to_replay() -> u64 {
+    let seed = std::env::var("FYRD_SEED").ok().and_then(|text| text.parse().ok());
+    seed.expect("FYRD_SEED is the number of a seed")
+}
+
+/// The first of a run of seeds that overlap neither the fixed ones nor those of other days.
+fn first_fresh_seed() -> u64 {
+    let clock = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("a clock after 1970");
+    clock.as_secs() << 24
 }
 
 pub(crate) fn assert_no_findings(outcomes: &[Outcome]) {
@@ -278,7 +297,12 @@ fn all_invariants_hold_for_200_fixed_seeds() {
         assert!(worlds.len() >= 5, "{} worlds have {feature}", worlds.len());
         // A seed gives the same run twice, byte for byte, with every feature.
         let first = worlds[0];
-        assert_eq!(run(first.seed).trace, first.trace, "seed {}", first.seed);
+        assert_eq!(
+            campaign::run(first.seed).trace,
+            first.trace,
+            "seed {}",
+            first.seed
+        );
     }
 
     assert!(outcomes.iter().all(|outcome| outcome.trace.steps() > 100));
@@ -292,8 +316,7 @@ fn all_invariants_hold_for_200_fixed_seeds() {
 #[test]
 #[ignore = "manual"]
 fn one_seed() {
-    let seed = std::env::var("FYRD_SEED").ok().and_then(|text| text.parse().ok());
-    let outcome = campaign::run_with_journal(seed.expect("FYRD_SEED is the number of a seed"));
+    let outcome = campaign::run_with_journal(seed_to_replay());
     println!("{}", outcome.journal.join("\n"));
     println!(
         "{}\n{:?} of simulated time, {:?}",
@@ -306,11 +329,7 @@ fn one_seed() {
 #[test]
 #[ignore = "nightly"]
 fn fresh_seeds() {
-    let clock = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .expect("a clock after 1970");
-    // Choose seeds that overlap neither the fixed ones nor those of other days.
-    let first = clock.as_secs() << 24;
+    let first = first_fresh_seed();
     let seeds = chosen_seeds(first).unwrap_or(first..first + 1000);
     println!("seeds {seeds:?}");
 

@@ -1,0 +1,338 @@
+//! Derives installs, their joins and their events from a world's history.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Case;
+use crate::history::{Entry, Settings, Step};
+use crate::{HostId, OldSnapshot, World};
+use fyrd_core::node::CommandId;
+use fyrd_core::time::Time;
+
+/// A new install's event that waits for the join may count as sent up to this much later.
+const BOOT_ALLOWANCE: Duration = Duration::from_secs(60);
+
+/// The greatest error of a wall clock that counts as right.
+const CLOCK_SKEW_MAX_MS: i64 = 1000;
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pub installs: Vec<Install>,
+    pub events: Vec<SentEvent>,
+    /// The present install of each host.
+    pub current: BTreeMap<HostId, usize>,
+    /// True once a host has started with a wrong wall clock.
+    pub has_had_wrong_clock: bool,
+    /// True once a host has run Serf, or has got the snapshot of an old version.
+    pub has_had_old_version: bool,
+    /// True once a host that has moved has had its first contact with another that was still moving.
+    pub have_moved_together: bool,
+    /// The last delivery of each event from each disk, by their numbers.
+    deliveries: BTreeMap<(usize, usize), Handled>,
+}
+
+#[derive(Debug)]
+pub(super) struct Install {
+    pub host: HostId,
+    /// The number of the first install on the same disk.
+    pub disk: usize,
+    pub cluster: usize,
+    /// Those of the last start.
+    pub settings: Settings,
+    pub is_running: bool,
+    pub join: Option<Join>,
+    /// True if the install's disk has been a member of another cluster.
+    pub has_moved: bool,
+    /// True if the install has run Serf, or has got the snapshot of an old version.
+    pub has_run_old_version: bool,
+    /// What it knew at its join, or at the end of its last run as Serf. Serf's Lamport clock is past these events.
+    pub known_at_floor: BTreeSet<Fact>,
+    /// The last time at which it was in doubt, and met a part of its cluster with a separate origin.
+    pub estranged_at: Option<Time>,
+    /// What it has delivered, or may have learned of through a chain of push/pulls.
+    known: BTreeSet<Fact>,
+    /// The events that it can pass on.
+    held: BTreeSet<usize>,
+    /// Its own events that wait for a contact.
+    waiting: Vec<usize>,
+    /// The times at which the groups of hosts that it has met came into being.
+    origins: BTreeSet<Time>,
+    /// The seeds that it had at its last contact.
+    seeds_hash: u64,
+    /// True from a leave, a change of seeds or a manual join, until the next contact.
+    is_in_doubt: bool,
+    has_contact_in_run: bool,
+    /// When it last stopped after a run with a contact.
+    last_contact: Time,
+}
+
+/// The first contact of an install.
+#[derive(Debug)]
+pub(super) struct Join {
+    pub at: Time,
+    /// The earliest time that the host may take for its join. It cannot tell which half of a push/pull was slow.
+    pub earliest: Time,
+    pub known_to_peer: BTreeSet<Fact>,
+}
+
+#[derive(Debug)]
+pub(super) struct SentEvent {
+    pub name: String,
+    pub command: CommandId,
+    pub sender: usize,
+    pub cluster: usize,
+    pub accepted: Time,
+    /// The latest time at which it may count as sent.
+    pub latest: Time,
+    /// True if the sender had had no contact since its start.
+    pub is_before_contact: bool,
+    pub known_to_sender: BTreeSet<Fact>,
+}
+
+/// Something that hosts learn from each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fact {
+    Event(usize),
+    /// The join of the install with this number.
+    Join(usize),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Delivery {
+    pub case: Case,
+    pub at: Time,
+    /// The time of an earlier delivery that the host's disk has stored.
+    pub earlier: Option<Time>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Handled {
+    at: Time,
+    /// The place in the host's list of events.
+    index: usize,
+}
+
+impl Ledger {
+    /// Takes the next entry of the history. Returns the delivery if it is one.
+    pub fn read(&mut self, world: &World, entry: &Entry) -> Option<Delivery> {
+        let Entry { at, host, step } = entry;
+        if !self.current.contains_key(host) {
+            self.add_install(*host, None, 0);
+        }
+        let number = self.current[host];
+        let install = &mut self.installs[number];
+        let disk = install.disk;
+        let cluster = install.cluster;
+
+        match step {
+            Step::Started(settings) => self.start(number, *settings),
+            Step::Stopped => self.stop(number, *at),
+            Step::NewDisk => self.add_install(*host, None, cluster),
+            Step::Renamed => self.add_install(*host, Some(disk), cluster),
+            Step::Moved(cluster) => self.move_install(number, *cluster),
+            Step::SnapshotConverted(kind) => self.convert_snapshot(number, *kind),
+            Step::JoinCommand => install.is_in_doubt |= !install.has_contact_in_run,
+            Step::EventCommand { name, id } => self.accept(number, *at, name, *id),
+            Step::PushPull { peer, dialled_at } => self.meet(number, self.current[peer], *at, *dialled_at),
+            Step::Delivered { name, index } => {
+                let event = self.events.iter().position(|event| event.name == *name);
+                let case = Case {
+                    install: number,
+                    event: event.expect("a host has sent the event"),
+                };
+                return Some(self.deliver(world, case, *at, *index));
+            }
+        }
+        None
+    }
+
+    pub fn has_delivered(&self, case: Case) -> bool {
+        let disk = self.installs[case.install].disk;
+        self.deliveries.contains_key(&(disk, case.event))
+    }
+
+    /// The present installs that can pass on this event, including those that are down.
+    pub fn holders(&self, event: usize) -> impl Iterator<Item = &Install> {
+        let installs = self.current.values().map(|number| &self.installs[*number]);
+        installs.filter(move |install| install.held.contains(&event))
+    }
+
+    fn add_install(&mut self, host: HostId, disk: Option<usize>, cluster: usize) {
+        let number = self.installs.len();
+        self.current.insert(host, number);
+        self.installs.push(Install {
+            host,
+            disk: disk.unwrap_or(number),
+            cluster,
+            settings: Settings::default(),
+            is_running: false,
+            join: None,
+            has_moved: false,
+            has_run_old_version: false,
+            known_at_floor: BTreeSet::new(),
+            estranged_at: None,
+            known: BTreeSet::new(),
+            held: BTreeSet::new(),
+            waiting: Vec::new(),
+            origins: BTreeSet::new(),
+            seeds_hash: 0,
+            is_in_doubt: false,
+            has_contact_in_run: false,
+            last_contact: Time::ZERO,
+        });
+    }
+
+    fn move_install(&mut self, number: usize, cluster: usize) {
+        let old = &self.installs[number];
+        let has_moved = old.has_moved || old.join.is_some();
+        self.add_install(old.host, Some(old.disk), cluster);
+        self.installs.last_mut().expect("the new install").has_moved = has_moved;
+    }
+
+    fn start(&mut self, number: usize, settings: Settings) {
+        let install = &mut self.installs[number];
+        install.settings = settings;
+        install.is_running = true;
+        install.is_in_doubt = settings.has_left || settings.seeds_hash != install.seeds_hash;
+        install.has_run_old_version |= settings.is_serf;
+        self.has_had_old_version |= settings.is_serf;
+        self.has_had_wrong_clock |= settings.wall_clock_error_ms.abs() > CLOCK_SKEW_MAX_MS;
+    }
+
+    fn stop(&mut self, number: usize, at: Time) {
+        let install = &mut self.installs[number];
+        install.is_running = false;
+        if std::mem::take(&mut install.has_contact_in_run) {
+            install.last_contact = at;
+        }
+        if !install.settings.has_snapshot {
+            let host = install.host;
+            let cluster = install.cluster;
+            self.add_install(host, None, cluster);
+        }
+    }
+
+    fn convert_snapshot(&mut self, number: usize, kind: OldSnapshot) {
+        let install = &mut self.installs[number];
+        install.has_run_old_version = true;
+        self.has_had_old_version = true;
+        if kind == OldSnapshot::Serf {
+            install.held.clear();
+            install.known_at_floor.clone_from(&install.known);
+        }
+    }
+
+    fn accept(&mut self, sender: usize, at: Time, name: &str, command: CommandId) {
+        let number = self.events.len();
+        let install = &mut self.installs[sender];
+        self.events.push(SentEvent {
+            name: name.to_owned(),
+            command,
+            sender,
+            cluster: install.cluster,
+            accepted: at,
+            latest: at,
+            is_before_contact: !install.has_contact_in_run,
+            known_to_sender: install.known.clone(),
+        });
+
+        install.held.insert(number);
+        if install.has_contact_in_run {
+            install.known.insert(Fact::Event(number));
+        } else {
+            install.waiting.push(number);
+        }
+
+        // A founder's first event counts as a contact.
+        if install.origins.is_empty() {
+            install.origins.insert(at);
+            install.seeds_hash = install.settings.seeds_hash;
+            install.is_in_doubt = false;
+        }
+    }
+
+    fn deliver(&mut self, world: &World, case: Case, at: Time, index: usize) -> Delivery {
+        let install = &mut self.installs[case.install];
+        if self.events[case.event].sender != case.install {
+            install.known.insert(Fact::Event(case.event));
+        }
+        if self.events[case.event].cluster == install.cluster {
+            install.held.insert(case.event);
+        }
+
+        let host = world.host(install.host);
+        let key = (install.disk, case.event);
+        let earlier = self.deliveries.insert(key, Handled { at, index });
+        let stored = earlier.filter(|earlier| !host.has_forgotten(earlier.index));
+        Delivery {
+            case,
+            at,
+            earlier: stored.map(|earlier| earlier.at),
+        }
+    }
+
+    /// Takes one half of a push/pull: the install `number` gets the state of `peer`.
+    fn meet(&mut self, number: usize, peer: usize, at: Time, dialled_at: Time) {
+        // A seed dials its own address too.
+        let Ok([install, peer]) = self.installs.get_disjoint_mut([number, peer]) else {
+            return;
+        };
+        if install.cluster != peer.cluster {
+            return;
+        }
+
+        self.have_moved_together |= install.is_moving() && peer.is_moving();
+        let is_new = install.join.is_none();
+        install.merge_origins(peer, at);
+        install.known.extend(&peer.known);
+        if is_new {
+            install.known.insert(Fact::Join(number));
+            install.known_at_floor.clone_from(&install.known);
+            install.join = Some(Join {
+                at,
+                earliest: dialled_at - at.since(dialled_at),
+                known_to_peer: peer.known.clone(),
+            });
+        }
+
+        if std::mem::replace(&mut install.has_contact_in_run, true) {
+            // The first contact has sent the waiting events, so only later ones pass them on.
+            install.known.extend(install.waiting.drain(..).map(Fact::Event));
+        } else if is_new || install.estranged_at == Some(at) {
+            for &event in &install.waiting {
+                let event = &mut self.events[event];
+                event.latest = at.min(event.accepted + BOOT_ALLOWANCE);
+            }
+        }
+    }
+}
+
+impl Install {
+    fn is_moving(&self) -> bool {
+        self.has_moved && self.join.is_none()
+    }
+
+    /// Follows which hosts can know that they are in one cluster, and ends a doubt.
+    fn merge_origins(&mut self, peer: &Install, at: Time) {
+        let is_in_doubt = std::mem::take(&mut self.is_in_doubt) && !self.origins.is_empty();
+        self.seeds_hash = self.settings.seeds_hash;
+
+        if is_in_doubt && self.origins.is_disjoint(&peer.origins) {
+            if peer
+                .origins
+                .first()
+                .is_some_and(|first| *first <= self.last_contact)
+            {
+                self.estranged_at = Some(at);
+            }
+            self.origins.clear();
+        }
+
+        if !peer.is_in_doubt {
+            self.origins.extend(&peer.origins);
+        }
+        if self.origins.is_empty() {
+            self.origins.insert(at);
+        }
+    }
+}
