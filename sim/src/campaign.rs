@@ -4,7 +4,9 @@
 //! One seed is one world and one run of it ([`run`]). First the cluster forms. Then random faults and load are injected
 //! for a while. Then the faults end, and the cluster has time to heal. Finally, in a network that loses nothing, there
 //! is some more load, and the key rotation begins or continues. In some worlds, a host is then stolen. In the other
-//! encrypted ones, hosts reboot during a further rotation. Some plain worlds end with reinstalls and renames.
+//! encrypted ones, hosts reboot during a further rotation.
+//!
+//! [`operations`] has other worlds, for user events under reinstalls, moves and upgrades.
 
 mod encryption;
 mod events;
@@ -15,7 +17,6 @@ mod networks;
 pub mod operations;
 mod plan;
 mod reboots;
-mod reinstalls;
 mod rotation;
 mod setup;
 mod theft;
@@ -169,7 +170,6 @@ impl Run {
         self.change_networks();
         self.steal_a_host();
         self.rotate_during_reboots();
-        self.return_after_reinstalls();
         self.outcome()
     }
 

@@ -406,7 +406,7 @@ impl Host {
     /// Ends the host's node without a leave.
     pub(super) fn crash(&mut self, net: &mut Net) {
         #[cfg(feature = "campaign")]
-        self.note_crash(net);
+        self.note_crash();
         #[cfg(feature = "campaign")]
         net.note_step(self.id, crate::history::Step::Stopped);
         self.store.crash(net);

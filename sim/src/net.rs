@@ -74,9 +74,6 @@ pub struct Net {
     pub(super) trace: Trace,
     /// The interned names, addresses and tags of members, shared by all nodes.
     pub(super) pool: FactsPool,
-    /// The names under which a host has restarted without the snapshot of that name.
-    #[cfg(feature = "campaign")]
-    pub(super) reinstalled: std::collections::BTreeSet<String>,
     #[cfg(feature = "campaign")]
     pub(super) history: Option<crate::history::History>,
     pub(super) tap: Option<Vec<Tapped>>,
@@ -106,8 +103,6 @@ impl Net {
             rng: Xoshiro256PlusPlus::seed_from_u64(config.seed),
             trace: Trace::default(),
             pool: FactsPool::shared(),
-            #[cfg(feature = "campaign")]
-            reinstalled: std::collections::BTreeSet::new(),
             #[cfg(feature = "campaign")]
             history: None,
             tap: None,

@@ -70,7 +70,6 @@ const PLAIN_FEATURES: &[(f64, Feature)] = &[
     }),
     (0.6, draw_events),
     (0.4, |plan, _| plan.troubles.push(Trouble::Stops)),
-    (0.7, |plan, _| plan.has_reinstalls = true),
 ];
 
 /// A kind of fault that is injected into a world.
@@ -266,8 +265,6 @@ pub struct Plan {
     pub has_boot_scripts: bool,
     /// True if the cluster has had more events before the faults than a push/pull carries.
     pub has_history: bool,
-    /// True if the world ends with hosts that get new disks or names while another is down.
-    pub has_reinstalls: bool,
     /// The duration of the faults.
     pub trouble_for: Duration,
 }
@@ -337,7 +334,6 @@ impl Plan {
             changes_networks: false,
             has_boot_scripts: false,
             has_history: false,
-            has_reinstalls: false,
             trouble_for: Duration::from_secs(rng.random_range(seconds)),
         };
 
@@ -378,7 +374,6 @@ impl std::fmt::Display for Plan {
             (self.has_host_keys, "host keys"),
             (self.has_boot_scripts, "boot scripts"),
             (self.has_history, "long history"),
-            (self.has_reinstalls, "reinstalls"),
             (self.compress, "compressed"),
             (self.labelled, "label"),
             (self.remembers, "snapshots"),

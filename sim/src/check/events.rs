@@ -18,8 +18,8 @@ pub(super) const RETAINED_LTIMES: u64 = 512;
 /// it had not stored the event.
 ///
 /// A host is owed the events that were sent after it joined. That includes those sent while it was down, if its snapshot
-/// led it back to the cluster. A host that has the event only in its snapshot has to pass it on if hosts have done nothing
-/// but restart since. After other changes, it may not recognise its cluster (docs/events.md#old-events).
+/// led it back to the cluster. A host that has the event only in its snapshot has to pass it on, unless a host may
+/// have started with a key that its snapshot never had.
 #[derive(Debug, Default)]
 pub struct ExactlyOnce {
     /// All events in the order in which they were sent.
@@ -28,8 +28,8 @@ pub struct ExactlyOnce {
     /// When each new highest Lamport time was first used, by that Lamport time.
     newest: BTreeMap<u64, Time>,
     hosts: BTreeMap<HostId, Receiver>,
-    /// The last time at which a host was leaving, joining, or left with outdated keys.
-    changed: Time,
+    /// The last time at which a host had outdated keys.
+    keys_outdated_at: Time,
     missing: ConditionTimer<(usize, HostId)>,
     excused: BTreeSet<(usize, HostId, &'static str)>,
     /// The hosts that must soon handle or send an accepted event, each with its progress.
@@ -52,18 +52,6 @@ struct Receiver {
     joined: Option<Time>,
     /// The number of the operator's joins that have ended.
     joins: usize,
-    history: History,
-}
-
-/// Whether a host has learned of its cluster's earlier events when it joined.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum History {
-    #[default]
-    Known,
-    /// The cluster had events, but the host's seed had none.
-    Unknown,
-    /// The host learned of the earlier events after its join, and skipped all before this Lamport time.
-    SkippedTo(u64),
 }
 
 /// Returns the time from which a host must receive all events, or `None` if it has not joined yet.
@@ -177,23 +165,10 @@ impl ExactlyOnce {
         if std::mem::replace(&mut receiver.joins, joins) != joins && !host.config.replay {
             receiver.joined = None;
         }
-        let is_changing = receiver.joined.is_none() || host_state.departed || host.keys.is_outdated;
-        if is_changing && host.node().is_some() {
-            self.changed = view.now;
+        if host.keys.is_outdated {
+            self.keys_outdated_at = view.now;
         }
 
-        if let Some(marks) = host.node().map(|node| node.marks()) {
-            if receiver.joined.is_none() {
-                let is_unaware = marks.event == 1 && !self.events.is_empty() && !host.config.replay;
-                receiver.history = if is_unaware {
-                    History::Unknown
-                } else {
-                    History::Known
-                };
-            } else if receiver.history == History::Unknown && marks.event_floor > 1 {
-                receiver.history = History::SkippedTo(marks.event_floor);
-            }
-        }
         receiver.joined = receiver.joined.or_else(|| joined(view, id));
     }
 
@@ -210,12 +185,8 @@ impl ExactlyOnce {
         let ltime = event.key.0;
         let offers = |host: &Receiver| {
             let index = host.delivered.get(&number);
-            index.is_some_and(|index| *index >= host.read_before || self.changed < event.at)
+            index.is_some_and(|index| *index >= host.read_before || self.keys_outdated_at < event.at)
         };
-        // From this time on, the sender's event clock was behind that of the cluster.
-        let (_, &behind_since) = self.newest.range(ltime..).next()?;
-        let starts = world.host(id).sent.starts.iter().map(|start| start.at);
-        let mut arrivals = starts.chain([joined]);
         // A founding member tells the cluster's first events from older ones by their age, which a jump of a peer's
         // clock distorts.
         let has_jumped = world.hosts().any(|id| !world.host(id).clock_ahead.is_zero());
@@ -225,10 +196,6 @@ impl ExactlyOnce {
             Some("missed: no running host offers it")
         } else if event.is_sent_before_join {
             None
-        } else if arrivals.any(|at| (behind_since..event.at).contains(&at)) {
-            Some("missed: the host arrived while the sender was out of touch")
-        } else if matches!(self.hosts[&id].history, History::SkippedTo(floor) if ltime < floor) {
-            Some("missed: the host's seed knew none of the cluster's events")
         } else if self.newest.range(ltime + RETAINED_LTIMES..).next().is_some() {
             Some("missed: no longer among the last 512")
         } else {

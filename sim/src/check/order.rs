@@ -223,12 +223,12 @@ impl InOrder {
 
         let mut restarts = log.starts.iter().filter(|start| between.contains(&start.at));
         restarts.find_map(|start| {
-            let next = log.events.iter().find(|event| event.at >= start.at)?;
+            if log.events.iter().all(|event| event.at < start.at) {
+                return None;
+            }
             let mut restored = start.restored.iter();
             if !restored.any(|event| event.ltime == late.ltime && self.is_from(sender, event)) {
                 Some("late: the sender restarted without the event")
-            } else if !start.expects_to_rejoin || late.ltime < next.sender_floor {
-                Some("late: the restarted sender had not recognised its cluster")
             } else if !self.is_chained(start, sender, late.ltime..=overtaker.ltime) {
                 Some("late: the sender restored another host's later event")
             } else {
@@ -404,13 +404,10 @@ mod tests {
         }
 
         let mut start = Start {
-            remembered: std::collections::BTreeSet::new(),
-            is_rekeyed_or_retired: false,
             at: time(10),
             local_time: Time::ZERO,
             restored,
             event_floor: 5,
-            expects_to_rejoin: true,
         };
         change(&mut start);
         checker.restores_unlinked_successor(&start, &delivery(5, 20), &delivery(7, 10))

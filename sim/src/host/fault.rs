@@ -86,8 +86,6 @@ pub enum Fault {
     SendBeforeJoin(HostId),
     /// A rotation that the host leads does not wait for members that have just left.
     SkipRejoinWait(HostId),
-    /// From its next start on, the host announces no install ID.
-    HideInstallId(HostId),
 }
 
 impl Fault {
@@ -119,7 +117,6 @@ impl Fault {
             | Fault::ObeyLate(id)
             | Fault::SkipLock(id)
             | Fault::SkipRejoinWait(id)
-            | Fault::HideInstallId(id)
             | Fault::StopGossip(id) => id,
         }
     }

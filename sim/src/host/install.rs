@@ -83,10 +83,6 @@ impl World {
 impl Host {
     /// The install ID that the host's node announces. It has none without a snapshot, or if it stands for Serf.
     pub(super) fn announced_install_id(&self) -> Option<InstallId> {
-        #[cfg(feature = "campaign")]
-        if self.faults.has(super::fault::Fault::HideInstallId(self.id)) {
-            return None;
-        }
         if !self.config.records || self.config.profile.behaves_as_serf() {
             return None;
         }

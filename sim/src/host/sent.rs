@@ -1,6 +1,6 @@
 //! Logs the user events that a host was asked to send, so that checkers notice even an event that no host delivers.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +14,6 @@ use fyrd_core::time::Time;
 
 /// The longest time for which an event waits for the join before its sender handles it (docs/events.md#events-at-boot).
 pub(crate) const JOIN_WAIT: Duration = Duration::from_secs(60);
-
-/// The exemption for a restored event that its sender drops.
-const UNRECOGNISED: &str = "lost: the restarted sender did not recognise its cluster";
 
 /// What a listener sees of an event: Lamport time, name and payload.
 pub(crate) type Key = (u64, String, Vec<u8>);
@@ -34,8 +31,6 @@ pub(crate) struct Sent {
     pub is_sent_before_join: bool,
     /// True if the event has waited for the join, and nothing has forced its sender to handle it before those it missed.
     pub must_follow_missed_events: bool,
-    /// The event floor that the sender stores. Earlier events predate its join, or may be another cluster's.
-    pub sender_floor: u64,
 }
 
 /// One start of a host's node.
@@ -48,12 +43,6 @@ pub(crate) struct Start {
     pub restored: Vec<SeenEvent>,
     /// The snapshot's event floor. The host offers no earlier event, even if it has handled it.
     pub event_floor: u64,
-    /// True if the host looks for the members in its snapshot.
-    pub expects_to_rejoin: bool,
-    /// The names of the members in the snapshot.
-    pub remembered: BTreeSet<Arc<str>>,
-    /// True if the host has another key than in its last run, or has left that run's cluster for good.
-    pub is_rekeyed_or_retired: bool,
 }
 
 /// An event that has no Lamport time yet.
@@ -70,8 +59,6 @@ struct Unsent {
     is_handled: bool,
     /// True if the sender's snapshot must have the event.
     is_stored: bool,
-    /// True if an earlier run has accepted the event.
-    is_restored: bool,
 }
 
 impl Unsent {
@@ -101,8 +88,6 @@ pub(crate) struct Log {
     dropped: usize,
     /// True if the disk may have lagged behind the node at the last crash.
     was_disk_behind: bool,
-    /// True if the host may have been in another cluster at the last crash.
-    was_in_other_cluster: bool,
     /// True from a leave or a clean stop until the next start.
     is_stopping: bool,
     /// The last time, on the host's clock, at which an event waited before the first push/pull.
@@ -126,7 +111,6 @@ impl Log {
                 coalesce: *coalesce,
                 is_handled: false,
                 is_stored: false,
-                is_restored: false,
             });
         }
     }
@@ -158,14 +142,12 @@ impl Log {
     /// Compares the events that waited at the last crash with those in the snapshot, and continues with the latter.
     fn restore(&mut self, now: Time, restored: &[EarlyEvent]) {
         let mut waited = std::mem::take(&mut self.unsent);
-        let is_required =
-            |known: &Unsent| known.is_stored && !(known.is_restored && self.was_in_other_cluster);
         for event in restored {
             // Equal events cannot be told apart, so this counts as one that the snapshot must have, if there is one.
             let is_equal = |known: &Unsent| known.is(&event.name, &event.payload);
             let place = waited
                 .iter()
-                .position(|known| is_equal(known) && is_required(known))
+                .position(|known| is_equal(known) && known.is_stored)
                 .or_else(|| waited.iter().position(is_equal));
             if place.and_then(|place| waited.remove(place)).is_none() {
                 self.anomalies.push(if self.was_disk_behind {
@@ -182,19 +164,15 @@ impl Log {
                 coalesce: event.coalesce,
                 is_handled: event.is_handled,
                 is_stored: true,
-                is_restored: true,
             });
         }
 
         for lost in waited.iter().filter(|event| event.command.is_none()) {
-            self.anomalies
-                .push(if lost.is_restored && self.was_in_other_cluster {
-                    Anomaly::Excused(UNRECOGNISED)
-                } else if lost.is_stored {
-                    Anomaly::Bug(format!("has lost event '{}' in a crash", lost.name))
-                } else {
-                    Anomaly::Excused("lost: the sender crashed before its join, without a working snapshot")
-                });
+            self.anomalies.push(if lost.is_stored {
+                Anomaly::Bug(format!("has lost event '{}' in a crash", lost.name))
+            } else {
+                Anomaly::Excused("lost: the sender crashed before its join, without a working snapshot")
+            });
         }
         self.dropped = 0;
         self.is_stopping = false;
@@ -208,22 +186,10 @@ impl Host {
         &self.sent.unstamped_deliveries
     }
 
-    pub(super) fn note_crash(&mut self, net: &Net) {
+    pub(super) fn note_crash(&mut self) {
         if let Some(node) = self.node() {
             self.sent.was_disk_behind = !node.vouches() || self.store.disk() != Disk::Swift;
-            self.sent.was_in_other_cluster = self.sent.has_unsent() && self.may_be_in_other_cluster(net);
         }
-    }
-
-    /// Returns true if the host was rekeyed or retired, or has met a host that is not in its snapshot or was reinstalled.
-    fn may_be_in_other_cluster(&self, net: &Net) -> bool {
-        let (Some(node), Some(start)) = (self.node(), self.sent.starts.last()) else {
-            return false;
-        };
-        let is_stranger = |name: &str| !start.remembered.contains(name) || net.reinstalled.contains(name);
-        let members = node.members();
-        let mut peers = members.iter().filter(|member| *member.name != *self.name());
-        start.is_rekeyed_or_retired || (node.stats().has_merged && peers.any(|peer| is_stranger(&peer.name)))
     }
 
     /// Logs that a command for an event has succeeded or failed.
@@ -271,28 +237,14 @@ impl Host {
     }
 
     /// Logs a start from this snapshot.
-    pub(super) fn note_start(&mut self, net: &mut Net, config: &NodeConfig) {
+    pub(super) fn note_start(&mut self, net: &Net, config: &NodeConfig) {
         let persisted = &config.memory;
-        if self.is_renamed || (persisted.marks.event == 0 && !self.sent.starts.is_empty()) {
-            net.reinstalled.insert(self.name().to_owned());
-        }
-        let keys = self.keyring().zip(self.last_primary.as_ref());
-        let is_rekeyed = keys.is_some_and(|(ring, last)| !ring.contains(last));
-        let remembered = persisted
-            .members
-            .iter()
-            .map(|member| Arc::clone(&member.facts.name));
-
         self.sent.restore(self.clock(net), &persisted.early_events);
-        let mut members = persisted.members.iter();
         let start = Start {
             at: net.now,
             local_time: self.clock(net),
             restored: persisted.events.clone(),
             event_floor: persisted.marks.event_floor,
-            expects_to_rejoin: members.any(|member| *member.facts.name != *self.name()),
-            remembered: remembered.collect(),
-            is_rekeyed_or_retired: is_rekeyed || (config.left && !config.rejoin_after_leave),
         };
         self.sent.starts.push(start);
     }
@@ -307,7 +259,6 @@ impl Host {
         };
 
         let stats = node.stats();
-        let sender_floor = node.marks().event_floor;
         let now = self.clock(net);
         let waiting = node.events_awaiting_join_count();
         let dropped = 0;
@@ -336,14 +287,8 @@ impl Host {
 
         for _ in std::mem::replace(&mut self.sent.dropped, dropped)..dropped {
             let event = self.sent.unsent.pop_front().expect("a dropped event has waited");
-            let anomaly = match self.may_be_in_other_cluster(net) {
-                true if event.is_restored => Anomaly::Excused(UNRECOGNISED),
-                true if event.is_handled => {
-                    Anomaly::Excused("lost: handled before the sender's first peer was installed")
-                }
-                _ => Anomaly::Bug(format!("has dropped event '{}' without a reason", event.name)),
-            };
-            self.sent.anomalies.push(anomaly);
+            let bug = format!("has dropped event '{}'", event.name);
+            self.sent.anomalies.push(Anomaly::Bug(bug));
         }
 
         let count = self.sent.unsent.len() - waiting;
@@ -377,7 +322,6 @@ impl Host {
                 is_handled,
                 is_sent_before_join: should_wait && now.since(event.accepted) < JOIN_WAIT,
                 must_follow_missed_events: waits_for_gaps && event.accepted < now && !event.is_handled,
-                sender_floor,
             });
         }
     }

@@ -42,7 +42,6 @@ const FEATURES: &[(&str, HasFeature)] = &[
     ("stops by a signal", |plan| {
         plan.troubles.contains(&Trouble::Stops)
     }),
-    ("reinstalls and renames", |plan| plan.has_reinstalls),
     ("force-leave", |plan| {
         plan.troubles.contains(&Trouble::ForceLeaves)
     }),
@@ -115,8 +114,6 @@ const MIN_CHECKED_CASES: &[(&str, u64)] = &[
     ("a living, connected node", 900_000),
     ("a member's broadcasts", 1500),
     ("a query", 10_000),
-    ("a rebuilt cluster", 300),
-    ("a returning host", 1200),
     ("a short reboot", 80),
     ("a thief", 200),
     ("all views agree", 900_000),
@@ -143,14 +140,11 @@ const CEILINGS: &[(&str, u64)] = &[
     ("late: another event has the predecessor's hash", 10),
     ("late: merged with another sender's event", 605),
     ("late: no longer among the last 512", 65),
-    ("late: the restarted sender had not recognised its cluster", 10),
     ("late: the sender lost its clock and reused Lamport times", 40),
     ("late: the sender restarted without the event", 10),
     ("late: the sender restored another host's later event", 10),
     ("late: through a Serf member", 30),
     ("late: too large to name its predecessor", 10),
-    ("lost: handled before the sender's first peer was installed", 20),
-    ("lost: the restarted sender did not recognise its cluster", 10),
     (
         "lost: the sender crashed before its join, without a working snapshot",
         50,
@@ -159,8 +153,6 @@ const CEILINGS: &[(&str, u64)] = &[
     ("missed: a clock jump misled a founder", 135),
     ("missed: no longer among the last 512", 10),
     ("missed: no running host offers it", 1155),
-    ("missed: the host arrived while the sender was out of touch", 250),
-    ("missed: the host's seed knew none of the cluster's events", 10),
     ("sent again: the sender crashed before its disk had caught up", 10),
     ("slow return: a member is listed at a lost address", 10),
     ("stale: a host and all its peers have changed addresses", 10),

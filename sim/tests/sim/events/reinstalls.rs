@@ -3,8 +3,6 @@
 
 use fyrd_core::serf::{Answer, Command, MemberEventKind, MemberStatus, NodeConfig, Tags};
 use fyrd_core::swim::profile::Profile;
-use fyrd_sim::check::{CatchesUp, Checker, NoOldEvents, Watch};
-use fyrd_sim::fault::Fault;
 use fyrd_sim::{HostId, World, WorldConfig};
 
 use crate::support::{delivered_names, key, secs, user_event};
@@ -611,54 +609,4 @@ fn a_host_that_has_left_skips_the_earlier_events_of_a_rebuilt_cluster() {
         send(world, a, "new");
         assert_delivered(world, &[retired], &["new"]);
     });
-}
-
-/// Asserts that a checker reports nothing in a scenario, and returns its first finding once `fault` is planted.
-fn finding_for_bug<C: Checker + Default + 'static>(
-    fault: fn(HostId) -> Fault,
-    scenario: fn(&mut World, &mut Watch, [HostId; 2]),
-) -> String {
-    let [correct, faulty] = [false, true].map(|has_bug| {
-        let world = &mut encrypted_world(71);
-        let hosts = cluster(world, ["away", "peer"]);
-        let mut watch = Watch::with(vec![Box::new(C::default())]);
-        watch.look(world);
-        if has_bug {
-            world.plant(fault(hosts[1]));
-        }
-        scenario(world, &mut watch, hosts);
-        watch.run_for(world, secs(900));
-        watch.findings().first().map(ToString::to_string)
-    });
-    assert_eq!(correct, None);
-    faulty.expect("the planted bug is found")
-}
-
-#[test]
-fn the_checker_detects_an_old_event_on_a_reinstalled_host() {
-    let found = finding_for_bug::<NoOldEvents>(Fault::HideInstallId, |world, watch, [away, peer]| {
-        send(world, away, "reboot");
-        watch.look(world);
-        crash_all(world, &[away, peer]);
-        world.replace_disk(peer);
-        watch.look(world);
-        world.start(peer);
-        // With a second new host, the first no longer skips the events of its next peer.
-        let newcomer = add(world, "newcomer");
-        join(world, newcomer, peer);
-        leave(world, newcomer);
-        world.start(away);
-    });
-    assert!(found.contains("peer has run the old event 'reboot'"), "{found}");
-}
-
-#[test]
-fn the_checker_detects_a_returning_host_that_misses_an_event() {
-    let found = finding_for_bug::<CatchesUp>(Fault::SwallowEvent, |world, watch, [sender, retired]| {
-        leave(world, retired);
-        send(world, sender, "missed");
-        watch.look(world);
-        start_and_join(world, retired, sender);
-    });
-    assert!(found.contains("peer lacks the event 'missed'"), "{found}");
 }
