@@ -20,6 +20,7 @@ use crate::history::{Entry, Step};
 use crate::link::Link;
 use crate::trace::Trace;
 use crate::{HostId, Power, World, WorldConfig};
+use fyrd_core::serf::MemberStatus;
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
 
@@ -191,15 +192,15 @@ impl Walk {
 
         let timeouts = Timeouts::of(&self.world.config.profile, self.machines.len());
         let end = self.world.now() + timeouts.recover;
-        while !self.are_clusters_whole() && self.world.now() < end {
+        while self.find_split().is_some() && self.world.now() < end {
             self.run_for(CHECK_INTERVAL);
         }
         // Otherwise the checker would wait for no event of the hosts that are apart.
-        if !self.are_clusters_whole() {
+        if let Some(what) = self.find_split() {
             self.findings.push(Finding {
                 at: self.world.now(),
                 promise: "hosts with the same seeds find each other",
-                what: "apart: not all hosts list each other as alive".to_owned(),
+                what,
             });
             return;
         }
@@ -210,8 +211,19 @@ impl Walk {
         }
     }
 
-    fn are_clusters_whole(&self) -> bool {
-        (0..self.seeds.len()).all(|cluster| self.world.all_alive(&self.members(cluster)))
+    /// Describes a host that does not list another host of its cluster as alive, if there is one.
+    fn find_split(&self) -> Option<String> {
+        for (&id, machine) in &self.machines {
+            let host = self.world.host(id);
+            for other in self.members(machine.cluster) {
+                let name = self.world.host(other).name();
+                let status = host.status_of(name);
+                if status != Some(MemberStatus::Alive) {
+                    return Some(format!("apart: {} lists {name} as {status:?}", host.name()));
+                }
+            }
+        }
+        None
     }
 
     fn pause(&mut self) {
