@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_core::Stream;
 use fyrd_core::serf::{self, Command, MemberEventKind as ChangeKind, PAST_DEADLINE, QueryKey};
@@ -12,6 +13,7 @@ use serde::{Serialize, Serializer};
 use tracing::debug;
 
 use super::{Error, Member};
+use fyrd_runtime::clock;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::queue::{self, Next};
 
@@ -52,14 +54,28 @@ impl Change {
     }
 }
 
-/// A user event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+/// A user event. Two events are equal if their names and payloads are.
+#[derive(Clone, Debug, Eq, Serialize)]
 #[non_exhaustive]
 pub struct UserEvent {
     /// The name of the event.
     pub name: String,
     /// The payload of the event.
     pub payload: Vec<u8>,
+    /// When the event was sent, in milliseconds of cluster time. A later event has a higher stamp, even if it arrives
+    /// first. It is not a time of day.
+    pub stamp: u64,
+    /// The time from the sending of the event until [`Events`] returned it.
+    pub age: Duration,
+    /// The name of the member that sent the event. `None` if the event came without one, as from Serf. Its stamp and age
+    /// then count from when a Fyrd member first saw it.
+    pub sender: Option<String>,
+}
+
+impl PartialEq for UserEvent {
+    fn eq(&self, other: &UserEvent) -> bool {
+        self.name == other.name && self.payload == other.payload
+    }
 }
 
 impl UserEvent {
@@ -68,6 +84,9 @@ impl UserEvent {
         UserEvent {
             name: name.into(),
             payload: to_vec(payload),
+            stamp: 0,
+            age: Duration::ZERO,
+            sender: None,
         }
     }
 }
@@ -199,9 +218,17 @@ impl Events {
     fn convert_event(&mut self, event: &serf::Event) -> Event {
         match event {
             serf::Event::Member { kind, members } => Event::Members(self.changes(*kind, members)),
-            serf::Event::User { name, payload, .. } => Event::User(UserEvent {
+            serf::Event::User {
+                name,
+                payload,
+                origin,
+                ..
+            } => Event::User(UserEvent {
                 name: name.clone(),
                 payload: payload.clone(),
+                stamp: origin.stamp,
+                age: clock::now().since(origin.sent_at),
+                sender: origin.sender.as_deref().map(str::to_owned),
             }),
             serf::Event::Query {
                 ltime,

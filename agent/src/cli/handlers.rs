@@ -17,7 +17,8 @@ use crate::rpc::client::Client;
 use crate::rpc::stats;
 use crate::rpc::types::HandlerReport;
 use crate::scripts::environment::{SECRET_VARIABLES, rpc_token_variable};
-use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, RawAddr};
+use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, Origin, RawAddr};
+use fyrd_runtime::clock;
 
 pub(super) fn define() -> Command {
     Command::new("handlers")
@@ -190,13 +191,19 @@ async fn test_handler(
     let own_name = stats::NAME.get(&stats).unwrap_or_default().to_owned();
     let tags = stats.get(stats::TAGS).cloned().unwrap_or_default();
 
+    let now = clock::now();
     let event = match &*filter.event {
         "user" | "*" => Event::User {
             ltime: 0,
             name: filter.name,
             payload,
             coalesce: false,
-            origin: Default::default(),
+            // A script that remembers the highest stamp must not skip real events after a test.
+            origin: Origin {
+                stamp: 0,
+                sender: Some(own_name.as_str().into()),
+                sent_at: now,
+            },
         },
         "query" => Event::Query {
             ltime: 0,
@@ -217,7 +224,7 @@ async fn test_handler(
         },
     };
 
-    let mut variables = environment::variables(&event, &own_name, &tags);
+    let mut variables = environment::variables(&event, &own_name, &tags, now);
     let address = flags.string("rpc-addr");
     variables.extend(address.map(|address| ("SERF_RPC_ADDR".to_owned(), address.to_owned())));
     execute(&handler.command, variables, &environment::standard_input(&event))

@@ -1,13 +1,14 @@
 //! The input of event handlers: environment variables and standard input
 //! (docs/internals/serf-reference.md#handler-environment).
 
-use fyrd_core::serf::{Event, Member, Tags};
+use fyrd_core::serf::{Event, Member, Origin, Tags};
+use fyrd_core::time::Time;
 
 use super::filter::event_kind_name;
 use crate::scripts::environment::node_variables;
 
-/// The variables for a script that handles this event. `name` and `tags` are those of this node.
-pub fn variables(event: &Event, name: &str, tags: &Tags) -> Vec<(String, String)> {
+/// The variables for a script that handles this event, and starts `now`. `name` and `tags` are those of this node.
+pub fn variables(event: &Event, name: &str, tags: &Tags, now: Time) -> Vec<(String, String)> {
     let mut variables = vec![("SERF_EVENT".to_string(), event_kind_name(event).to_string())];
     variables.extend(node_variables(name, tags));
     let (name_variable, name, ltime_variable, ltime) = match event {
@@ -17,7 +18,31 @@ pub fn variables(event: &Event, name: &str, tags: &Tags) -> Vec<(String, String)
     };
     variables.push((name_variable.to_string(), name.clone()));
     variables.push((ltime_variable.to_string(), ltime.to_string()));
+    if let Event::User { origin, .. } = event {
+        variables.extend(origin_variables(origin, now));
+    }
     variables
+}
+
+/// The variables that say when a user event was sent, and by whom. Each is empty if its value is unknown.
+fn origin_variables(origin: &Origin, now: Time) -> [(String, String); 3] {
+    let number = |value: u64| {
+        if origin.is_known() {
+            value.to_string()
+        } else {
+            String::new()
+        }
+    };
+    // A NUL in a variable would keep the script from starting.
+    let sender = escape(origin.sender.as_deref().unwrap_or_default()).replace('\0', "\\0");
+    [
+        ("SERF_USER_STAMP".to_string(), number(origin.stamp)),
+        (
+            "SERF_USER_AGE".to_string(),
+            number(now.since(origin.sent_at).as_secs()),
+        ),
+        ("SERF_USER_SENDER".to_string(), sender),
+    ]
 }
 
 /// The script's standard input: a line for each member, or the payload with a line break at its end.
@@ -60,9 +85,12 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::time::Duration;
 
     use super::*;
     use fyrd_core::serf::{MemberEventKind, MemberStatus, RawAddr};
+
+    const NOW: Time = Time::from_nanos(1_000_000_000_000);
 
     fn tags(pairs: &[(&str, &str)]) -> Tags {
         pairs
@@ -84,7 +112,7 @@ mod tests {
     }
 
     fn format_variables(event: &Event, pairs: &[(&str, &str)]) -> String {
-        let variables = variables(event, "n 1", &tags(pairs));
+        let variables = variables(event, "n 1", &tags(pairs), NOW);
         let lines: Vec<String> = variables
             .iter()
             .map(|(key, value)| format!("{key}={value}"))
@@ -108,12 +136,16 @@ mod tests {
             name: "deploy".into(),
             payload: Vec::new(),
             coalesce: true,
-            origin: Default::default(),
+            origin: Origin {
+                stamp: 1234,
+                sender: Some("n2".into()),
+                sent_at: NOW - Duration::from_millis(5900),
+            },
         };
         assert_eq!(
             format_variables(&user, &[("role", "web"), ("my-tag.x", "1")]),
             "SERF_EVENT=user SERF_SELF_NAME=n 1 SERF_SELF_ROLE=web SERF_TAG_MY_TAG_X=1 SERF_TAG_ROLE=web \
-             SERF_USER_EVENT=deploy SERF_USER_LTIME=7"
+             SERF_USER_EVENT=deploy SERF_USER_LTIME=7 SERF_USER_STAMP=1234 SERF_USER_AGE=5 SERF_USER_SENDER=n2"
         );
 
         let query = Event::Query {
@@ -127,6 +159,23 @@ mod tests {
             format_variables(&query, &[]),
             "SERF_EVENT=query SERF_SELF_NAME=n 1 SERF_SELF_ROLE= SERF_QUERY_NAME=load SERF_QUERY_LTIME=8"
         );
+    }
+
+    #[test]
+    fn the_age_is_never_negative_the_sender_is_escaped_and_unknown_values_are_empty() {
+        let origin = |sender: Option<&str>, sent_at| Origin {
+            stamp: 9,
+            sender: sender.map(Arc::from),
+            sent_at,
+        };
+        for (origin, expected) in [
+            (origin(Some("a"), NOW + Duration::from_secs(3)), ["9", "0", "a"]),
+            (origin(Some("a\tb\nc\0"), NOW), ["9", "0", r"a\tb\nc\0"]),
+            (origin(None, NOW), ["9", "0", ""]),
+            (Origin::default(), ["", "", ""]),
+        ] {
+            assert_eq!(origin_variables(&origin, NOW).map(|(_, value)| value), expected);
+        }
     }
 
     #[test]

@@ -4,6 +4,9 @@
 //! An event with the same name and payload as a held one supersedes only that one. Its sender may not have
 //! seen the other events that have the held one's Lamport time.
 //!
+//! No event supersedes one with a higher stamp, so that handlers that compare stamps always get the last one.
+//! A sender that has not heard of the newest events yet gives its own a high stamp, but a low Lamport time.
+//!
 //! Events are delivered in the order of Lamport time, then of name and payload, so the last one is the same
 //! on all hosts. An event that may not be coalesced, such as one from a push/pull, is not held, and first
 //! flushes the older held events.
@@ -37,6 +40,8 @@ struct HeldForName {
     min_ltime: u64,
     /// The highest Lamport time.
     max_ltime: u64,
+    /// The highest [`sender_stamp`].
+    max_stamp: Option<u64>,
     /// For each payload, its key in [`UserCoalescer::held`].
     payloads: HashMap<Vec<u8>, (u64, u64)>,
 }
@@ -62,9 +67,12 @@ impl<T> UserCoalescer<T> {
         self.window.record_event(now);
         let newest = self.held_by_name.entry(name.to_owned()).or_default();
         let equal = newest.payloads.get(payload).copied();
-        if ltime < equal.map_or(newest.min_ltime, |(ltime, _)| ltime) {
+        let stamp = sender_stamp(&event);
+        let is_outdated = equal.map_or(ltime < newest.min_ltime, |(held, _)| ltime <= held);
+        if is_outdated && stamp <= newest.max_stamp {
             return vec![attached];
         }
+        newest.max_stamp = newest.max_stamp.max(stamp);
 
         let mut older = Vec::from_iter(equal);
         if ltime > newest.max_ltime && equal.is_none() {
@@ -77,6 +85,10 @@ impl<T> UserCoalescer<T> {
         newest
             .payloads
             .insert(payload.to_vec(), (ltime, self.arrival_count));
+        older.retain(|key| {
+            let held = self.held.get(key);
+            held.is_some_and(|(held, _)| key.0 <= ltime && sender_stamp(held) <= stamp)
+        });
         let older = older.iter().filter_map(|key| self.held.remove(key));
         let superseded = older.map(|(_, attached)| attached).collect();
         self.held.insert((ltime, self.arrival_count), (event, attached));
@@ -126,6 +138,14 @@ fn delivery_order_key(event: &Event) -> Option<(u64, &str, &[u8])> {
         Event::User {
             ltime, name, payload, ..
         } => Some((*ltime, name, payload)),
+        _ => None,
+    }
+}
+
+/// The stamp that the event's sender gave it. A guessed one says less about the order than the Lamport time does.
+fn sender_stamp(event: &Event) -> Option<u64> {
+    match event {
+        Event::User { origin, .. } if origin.sender.is_some() => Some(origin.stamp),
         _ => None,
     }
 }
@@ -207,6 +227,35 @@ mod tests {
             let out = coalesce(script);
             let out: Vec<(u64, &str)> = out.iter().map(|(ms, text)| (*ms, text.as_str())).collect();
             assert_eq!(out, expected, "{script:?}");
+        }
+    }
+
+    #[test]
+    fn only_an_event_whose_stamp_and_lamport_time_are_no_lower_supersedes_another() {
+        // Each row has two events as (Lamport time, payload, stamp, sender), and the stamps that are delivered.
+        for (one, other, expected) in [
+            ((5, "v2", 10, Some("a")), (6, "v3", 20, Some("b")), vec![20]),
+            ((6, "v2", 10, Some("a")), (5, "v3", 20, Some("b")), vec![20, 10]),
+            ((5, "v2", 10, Some("a")), (5, "v2", 20, Some("b")), vec![20]),
+            ((6, "v2", 10, Some("a")), (5, "v2", 20, Some("b")), vec![20, 10]),
+            ((6, "v3", 10, None), (5, "v2", 20, None), vec![10]),
+        ] {
+            for arrivals in [[one, other], [other, one]] {
+                let mut coalescer = UserCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
+                for (ltime, payload, stamp, sender) in arrivals {
+                    let mut event = event(ltime, "deploy", payload);
+                    if let Event::User { origin, .. } = Arc::make_mut(&mut event) {
+                        origin.stamp = stamp;
+                        origin.sender = sender.map(Arc::from);
+                    }
+                    coalescer.handle(at(0), event, stamp);
+                }
+
+                let delivered = coalescer.poll_events(at(1000)).into_iter();
+                let stamps: Vec<_> = delivered.map(|(_, stamp)| stamp).collect();
+                assert_eq!(stamps, expected, "{arrivals:?}");
+                assert!(coalescer.held_by_name.is_empty());
+            }
         }
     }
 

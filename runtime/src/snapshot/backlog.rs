@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::batch::Batch;
-use super::runs::{Payload, Run, RunId, Stage};
+use super::runs::{Payload, Run, RunId, Stage, StoredOrigin};
 use fyrd_core::serf::Event;
 
 /// The maximum total size of the stored runs. Further runs are queued in memory only.
@@ -140,6 +140,7 @@ impl Run {
             ltime: *ltime,
             name: name.clone(),
             payload: Payload::Shared(Arc::clone(event)),
+            origin: StoredOrigin::of(event),
         })
     }
 
@@ -150,7 +151,11 @@ impl Run {
             name: self.name.clone(),
             payload: self.payload.to_vec(),
             coalesce: false,
-            origin: Default::default(),
+            origin: self
+                .origin
+                .as_ref()
+                .map(StoredOrigin::restore)
+                .unwrap_or_default(),
         }
     }
 }
@@ -191,6 +196,7 @@ mod tests {
             ltime: 1,
             name: "deploy".to_owned(),
             payload: Payload::Owned(vec![0; bytes]),
+            origin: None,
         }
     }
 

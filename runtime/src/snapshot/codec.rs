@@ -625,6 +625,7 @@ mod tests {
             ltime: 5,
             name: "deploy".into(),
             payload: crate::snapshot::Payload::Owned(vec![7; 2 * MAX_PART_BYTES]),
+            origin: None,
         };
 
         let parts = encode_run(RunId(3), &run);
@@ -655,6 +656,29 @@ mod tests {
         let released = b"\x85\xa7handler\x82\xa6digest\xc4\x01\x01\xa5label\xa1h\xa5stage\xa7Waiting\
             \xa5ltime\x05\xa4name\xa1e\xa7payload\xc4\x02v2";
         assert_eq!(encode_run(RunId(3), &run)[0].1, released);
+        assert_eq!(rmp_serde::from_slice::<Run>(released).unwrap().event(), *event);
+    }
+
+    #[test]
+    fn a_handler_run_keeps_its_origin_with_the_time_as_unix_time() {
+        let sent_at = crate::clock::now();
+        let event = Arc::new(fyrd_core::serf::Event::User {
+            ltime: 5,
+            name: "e".into(),
+            payload: Vec::new(),
+            coalesce: false,
+            origin: fyrd_core::serf::Origin {
+                stamp: 7,
+                sender: Some("a".into()),
+                sent_at,
+            },
+        });
+        let stored = encode_run(RunId(3), &Run::waiting(&event).unwrap()).remove(0).1;
+
+        let fields = b"\xa6origin\x83\xa5stamp\x07\xa6sender\xa1a\xa7sent_at\xcf";
+        let unix_time = crate::clock::to_unix(sent_at).as_nanos().to_be_bytes();
+        assert!(stored.ends_with(&[&fields[..], &unix_time].concat()));
+        assert_eq!(rmp_serde::from_slice::<Run>(&stored).unwrap().event(), *event);
     }
 
     /// The shorter checkpoints of older releases count as complete.

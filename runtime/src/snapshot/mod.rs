@@ -70,7 +70,7 @@ pub use placement::{Binding, DefaultSnapshots};
 pub use recorder::{Recorder, State, Status, Watch};
 pub use relocation::{is_vacant, relocate};
 pub use restore::{PendingSnapshot, Preview, Restored, forget_former_names, mark_bypassed};
-pub use runs::{HandlerId, HandlerIdentity, Payload, Process, Run, RunId, Stage};
+pub use runs::{HandlerId, HandlerIdentity, Payload, Process, Run, RunId, Stage, StoredOrigin};
 
 /// The schema of the store that this version writes.
 pub const SCHEMA: u32 = 1;

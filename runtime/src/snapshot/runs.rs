@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use fyrd_core::serf::Event;
+use crate::clock;
+use fyrd_core::serf::{Event, Origin};
+use fyrd_core::time::Time;
 
 /// The sequence number of a run. Runs start in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,6 +33,18 @@ pub struct Run {
     pub name: String,
     /// The event's payload or members; empty once the script has started, unless an earlier entry keeps the run queued.
     pub payload: Payload,
+    /// The origin of a user event. Older releases do not store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<StoredOrigin>,
+}
+
+/// An [`Origin`] in a form that stays meaningful after a reboot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredOrigin {
+    stamp: u64,
+    sender: Option<String>,
+    /// In nanoseconds since the Unix epoch.
+    sent_at: u64,
 }
 
 /// The event payload of a run. A queue can hold many megabytes of payloads, so runs share them where
@@ -122,7 +136,44 @@ impl RunId {
     }
 }
 
+impl StoredOrigin {
+    /// The origin of this event. `None` unless it is a user event whose origin is known.
+    pub fn of(event: &Event) -> Option<StoredOrigin> {
+        let Event::User { origin, .. } = event else {
+            return None;
+        };
+        origin.is_known().then(|| StoredOrigin {
+            stamp: origin.stamp,
+            sender: origin.sender.as_deref().map(str::to_owned),
+            sent_at: clock::to_unix(origin.sent_at).as_nanos(),
+        })
+    }
+
+    pub(super) fn restore(&self) -> Origin {
+        Origin {
+            stamp: self.stamp,
+            sender: self.sender.as_deref().map(Arc::from),
+            sent_at: clock::from_unix(Time::from_nanos(self.sent_at)),
+        }
+    }
+
+    /// The stamp and the sender. The time is left out, because it depends on the system clock when the run was stored.
+    fn identity(&self) -> (u64, Option<&str>) {
+        (self.stamp, self.sender.as_deref())
+    }
+}
+
 impl Run {
+    /// True if both runs are for the same event. Two hosts can send events that differ only in their origin.
+    pub fn has_same_event(&self, other: &Run) -> bool {
+        let [own_origin, other_origin] =
+            [self, other].map(|run| run.origin.as_ref().map(StoredOrigin::identity));
+        self.ltime == other.ltime
+            && self.name == other.name
+            && self.payload == other.payload
+            && own_origin == other_origin
+    }
+
     /// True if the run's event is a query.
     pub fn is_query(&self) -> bool {
         self.ltime == 0 && self.name == "query"
@@ -131,7 +182,11 @@ impl Run {
     /// The approximate size in the store.
     pub(super) fn size(&self) -> usize {
         const OVERHEAD_BYTES: usize = 192;
-        self.name.len() + self.payload.len() + OVERHEAD_BYTES
+        const ORIGIN_OVERHEAD_BYTES: usize = 48;
+        let origin = self.origin.as_ref().map_or(0, |origin| {
+            origin.sender.as_ref().map_or(0, String::len) + ORIGIN_OVERHEAD_BYTES
+        });
+        self.name.len() + self.payload.len() + origin + OVERHEAD_BYTES
     }
 }
 

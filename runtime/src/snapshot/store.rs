@@ -484,6 +484,7 @@ mod tests {
             ltime: 1,
             name: "deploy".to_owned(),
             payload: Payload::Owned(b"v2".to_vec()),
+            origin: None,
         };
         let mut batch = Batch::default();
         batch.runs.insert(RunId(0), Some(run.clone().into()));

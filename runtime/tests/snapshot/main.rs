@@ -449,6 +449,7 @@ fn members_are_kept_after_a_leave_until_a_new_peer_is_recorded() {
             ltime: 5,
             name: "deploy".to_owned(),
             payload: snapshot::Payload::Owned(Vec::new()),
+            origin: None,
         };
         recorder.watch().backlog().edit(|edit| edit.add(queued)).unwrap();
         finish(recorder).await;

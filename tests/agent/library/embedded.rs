@@ -147,11 +147,12 @@ fn embedded_agents_support_events_queries_tags_keys_and_leave() {
         _ => None,
     });
     block_on(b.user_event("deploy", "v2")).unwrap();
-    let payload = next_matching(&mut events, |event| match event {
-        Event::User(event) if event.name == "deploy" => Some(event.payload),
+    let event = next_matching(&mut events, |event| match event {
+        Event::User(event) if event.name == "deploy" => Some(event),
         _ => None,
     });
-    assert_eq!(payload, b"v2");
+    assert_eq!(event, fyrd::UserEvent::new("deploy", "v2"));
+    assert!(event.stamp > 0 && event.age < TIMEOUT, "{event:?}");
 
     let asking = thread::spawn({
         let b = b.clone();

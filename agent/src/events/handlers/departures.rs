@@ -76,6 +76,7 @@ pub(super) fn encode(handler: &HandlerId, event: &Event, own_name: &str) -> Opti
         ltime: NO_LTIME,
         name: kind.as_str().to_owned(),
         payload: Payload::Owned(rmp_serde::to_vec_named(&members).ok()?),
+        origin: None,
     })
 }
 
@@ -133,7 +134,12 @@ mod tests {
 
     #[test]
     fn a_stored_departure_gives_its_script_the_same_input_and_variables() {
-        let seen = |event: &Event| (standard_input(event), variables(event, "a", &Tags::new()));
+        let seen = |event: &Event| {
+            (
+                standard_input(event),
+                variables(event, "a", &Tags::new(), Default::default()),
+            )
+        };
         for kind in KINDS {
             let event = event(kind, &["b", "c\n"]);
             let run = encode(&handler(), &event, "a").unwrap();

@@ -174,8 +174,9 @@ impl Handler {
     async fn run_script(&self, shared: &Shared, job: &mut Job) -> ScriptExit {
         let event = &*Arc::clone(&job.event);
         let command = self.spec.script.as_str();
-        // Read at the start of the script, because the tags may have changed while the event waited.
-        let mut variables = environment::variables(event, &shared.node_name, &shared.tags.borrow());
+        // Read at the start of the script, because the tags and the age change while the event waits.
+        let mut variables =
+            environment::variables(event, &shared.node_name, &shared.tags.borrow(), clock::now());
         variables.extend(handlers_token_variable(shared.rpc_token.as_ref()));
         variables.extend(tmpdir::variable());
         let script = Script {

@@ -32,7 +32,7 @@ use fyrd_core::serf::Event;
 use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::owner::Quorum;
 use fyrd_runtime::snapshot::{
-    Backlog, Edit, HandlerId, HandlerIdentity, Payload, Run, RunId, Stage, State, Watch,
+    Backlog, Edit, HandlerId, HandlerIdentity, Payload, Run, RunId, Stage, State, StoredOrigin, Watch,
 };
 
 /// The longest time that the start of a script waits for its snapshot entry to be flushed to disk.
@@ -95,9 +95,7 @@ pub(super) fn handler_id(spec: &HandlerSpec) -> HandlerId {
 
 /// True if `queued` is the entry that allows the `started` run to be repeated; see [`Job::keep_retry_entry`].
 fn is_retry_entry_for(queued: &Run, started: &Run) -> bool {
-    queued.stage == Stage::Waiting
-        && (&queued.handler, queued.ltime, &queued.name, &queued.payload)
-            == (&started.handler, started.ltime, &started.name, &started.payload)
+    queued.stage == Stage::Waiting && queued.handler == started.handler && queued.has_same_event(started)
 }
 
 fn was_killed(run: &Run) -> bool {
@@ -404,6 +402,7 @@ impl Handler {
             ltime,
             name,
             payload,
+            origin: StoredOrigin::of(event),
         })
     }
 }
@@ -430,7 +429,7 @@ impl Job {
         };
         if self.retry_id.is_some() {
             // Include the payload, so that this entry can be matched to its retry entry. Events with the same
-            // Lamport time and name differ only in their payloads.
+            // Lamport time and name may differ only in their payloads.
             run.payload = Payload::Shared(Arc::clone(&self.event));
         }
         shared.edit_stored_runs(|edit| match self.stored_id {
@@ -494,7 +493,7 @@ mod tests {
 
     use super::*;
     use crate::events::handlers::test_host::{
-        ClusterState, TestHost, handler_spec, stored_run_of, user_event,
+        ClusterState, TestHost, handler_spec, stored_run_of, user_event, user_event_from,
     };
     use fyrd_core::serf::{Answer, Command};
 
@@ -536,6 +535,26 @@ mod tests {
             );
             host.stop().await;
         }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn resumed_run_gets_the_origin_of_its_event_unless_an_older_release_has_stored_it() {
+        let last = TestHost::start("a", ClusterState::Single, &[]).await;
+        let next = TestHost::start("a", ClusterState::Single, &[]).await;
+        let text = "${SERF_USER_STAMP:-none} ${SERF_USER_SENDER:-none} $((${SERF_USER_AGE:-0} / 3600))";
+        let job = handler_spec(json!({"command": next.journal_command(text)}));
+        last.reload(&[&job]);
+        next.reload(&[&job]);
+        let event = user_event_from("b", Duration::from_hours(50));
+        last.handlers.reserve_runs(&event).await;
+
+        next.resume_from(&last);
+        next.resume(stored_run_of(&job, Stage::Waiting));
+        next.become_ready();
+        next.settle().await;
+
+        assert_eq!(next.journal(), ["1000 b 50", "none none 0"]);
+        tokio::join!(last.stop(), next.stop());
     }
 
     #[tokio::test(flavor = "local")]
@@ -603,11 +622,16 @@ mod tests {
             payload: Payload::Owned(b"other".to_vec()),
             ..queued.clone()
         };
+        let equal = Run {
+            origin: StoredOrigin::of(&user_event_from("b", Duration::ZERO)),
+            ..queued.clone()
+        };
 
         for (entries, repeats, case) in [
             ([&queued, &killed], 1, "the host has rebooted"),
             ([&queued, &exited], 1, "only the agent has restarted"),
             ([&tied, &exited], 0, "another event has the same Lamport time"),
+            ([&equal, &exited], 0, "another host has sent an equal event"),
             (
                 [&exited, &queued],
                 0,

@@ -14,7 +14,8 @@ use super::{Handlers, Order, Readiness};
 use crate::events::spec::HandlerSpec;
 use crate::events::test_node::TestNode;
 use crate::scripts::shell::{Shell, quoted};
-use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, RawAddr, Tags};
+use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, Origin, RawAddr, Tags};
+use fyrd_runtime::clock;
 use fyrd_runtime::snapshot::{Restored, Run, RunId, SnapshotConfig, Stage, Watch};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -196,6 +197,21 @@ pub(super) fn user_event(ltime: u64) -> Arc<Event> {
         payload: Vec::new(),
         coalesce: false,
         origin: Default::default(),
+    })
+}
+
+/// An event with the stamp 1000, which otherwise equals the [`user_event`] with Lamport time 1.
+pub(super) fn user_event_from(sender: &str, age: Duration) -> Arc<Event> {
+    Arc::new(Event::User {
+        ltime: 1,
+        name: "deploy".into(),
+        payload: Vec::new(),
+        coalesce: false,
+        origin: Origin {
+            stamp: 1000,
+            sender: Some(sender.into()),
+            sent_at: clock::now() - age,
+        },
     })
 }
 

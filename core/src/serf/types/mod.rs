@@ -166,6 +166,14 @@ pub struct Origin {
     pub sent_at: Time,
 }
 
+impl Origin {
+    /// False for the default value, which stands for a handler run that an older release has stored.
+    #[doc(hidden)]
+    pub fn is_known(&self) -> bool {
+        *self != Origin::default()
+    }
+}
+
 /// The address of a node to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinTarget {

@@ -46,6 +46,10 @@ impl Repositories {
     }
 
     fn deploy_at(&self, ltime: u64, version: &str) -> CommandOutput {
+        self.deploy_with(&format!("SERF_USER_LTIME={ltime}"), version)
+    }
+
+    fn deploy_with(&self, variables: &str, version: &str) -> CommandOutput {
         // Root could otherwise write to any directory.
         let launcher = if is_root() {
             "setpriv --bounding-set=-dac_override --inh-caps=-all"
@@ -53,7 +57,7 @@ impl Repositories {
             ""
         };
         self.run(&format!(
-            "echo {version} | PATH=$PWD/bin:$PATH SITE=site SERF_USER_LTIME={ltime} {launcher} '{EXAMPLES}/deploy'"
+            "echo {version} | PATH=$PWD/bin:$PATH SITE=site {variables} {launcher} '{EXAMPLES}/deploy'"
         ))
     }
 
@@ -98,6 +102,34 @@ fn a_version_is_a_tag_or_else_a_branch_of_the_origin_or_else_a_commit() {
     let commit = site.run("git -C origin rev-parse --short HEAD").success();
     site.assert_deploys(commit.trim(), "second");
     site.assert_fails("nosuch", "no tag, branch or commit 'nosuch'");
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_deploy_is_skipped_after_a_higher_stamp_or_without_stamps_after_a_higher_lamport_time() {
+    let site = Repositories::new();
+    // The file as version 0.2.0 writes it.
+    site.run("echo '5 v1' >site/.git/fyrd-deploy").success();
+
+    for row @ (ltime, stamp, sender, outcome) in [
+        (4, "900", "a", "skipped"),
+        (6, "1000", "a", "deployed"),
+        // This event has waited on an offline host.
+        (7, "999", "b", "skipped"),
+        // Lamport times have started again.
+        (2, "1001", "b", "deployed"),
+        (1, "1001", "a", "skipped"),
+        // These stamps are guesses.
+        (1, "2000", "", "skipped"),
+        (3, "10", "", "deployed"),
+        // An older release has queued these runs.
+        (2, "", "", "skipped"),
+        (4, "", "", "deployed"),
+    ] {
+        let variables = format!("SERF_USER_LTIME={ltime} SERF_USER_STAMP={stamp} SERF_USER_SENDER={sender}");
+        let output = site.deploy_with(&variables, "v1").success();
+        assert!(output.starts_with(outcome), "{row:?}: {output}");
+    }
 }
 
 #[test]
