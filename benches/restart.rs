@@ -111,6 +111,7 @@ fn write_store(path: &Path, hub: SocketAddr, runtime: &tokio::runtime::Runtime) 
             status: MemberStatus::Alive,
             status_ltime: 5,
             since,
+            listed_since: None,
         })
     };
     for (name, addr) in invented() {

@@ -77,6 +77,7 @@ fn member(number: u32, status: MemberStatus, status_ltime: u64) -> Record {
         status,
         status_ltime,
         since: Time::from_nanos(1),
+        listed_since: None,
     })
 }
 

@@ -6,7 +6,7 @@
 //! See [`crate::events`] for the terms *job*, *candidate* and *isolated*.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -25,6 +25,10 @@ use fyrd_runtime::members::quorum_members;
 /// for each other's joins. When a network partition heals, the two sides find each other within a few
 /// seconds.
 const SIMULTANEOUS_JOIN_WINDOW: Duration = Duration::from_secs(10);
+
+/// How long the news of a host's first join may take to reach this host. The events that it sends meanwhile are older than
+/// its entry in the list, but it does handle them.
+const NEW_SENDER_ALLOWANCE: Duration = Duration::from_secs(10);
 
 /// The host that must run a once job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +49,8 @@ pub(super) enum Owner {
 pub(super) struct OwnerView {
     /// The members, sorted by name, each with the time at which it joined, failed or left.
     members: Vec<(Arc<Member>, Option<Time>)>,
+    /// Since when the node has listed each member that it did not learn of at its first contact.
+    listed_since: BTreeMap<Arc<str>, Time>,
     /// Members that the node knows but does not list, such as those that have left while it was down.
     unlisted_members: Vec<Arc<Member>>,
     /// The version of the list `members`; `None` before the first list.
@@ -72,12 +78,19 @@ impl OwnerView {
             };
             let version = Some(node.members_version());
             // The list is read only after a change, because it takes milliseconds with thousands of members.
-            let changed = (version != known).then(|| OwnerView {
-                members: quorum_members(node).into_iter().map(with_time).collect(),
-                unlisted_members: node.unlisted_members(),
-                version,
-                is_isolated: false,
-                unconfirmed_failures: node.unconfirmed_failures(),
+            let changed = (version != known).then(|| {
+                let members = quorum_members(node);
+                let names = members.iter().map(|member| &member.name);
+                let listed_since =
+                    names.filter_map(|name| Some((Arc::clone(name), node.listed_since(name)?)));
+                OwnerView {
+                    listed_since: listed_since.collect(),
+                    members: members.into_iter().map(with_time).collect(),
+                    unlisted_members: node.unlisted_members(),
+                    version,
+                    is_isolated: false,
+                    unconfirmed_failures: node.unconfirmed_failures(),
+                }
             });
             (changed, also(node))
         };
@@ -109,7 +122,14 @@ impl OwnerView {
             set_status(&mut candidates, failed, MemberStatus::Failed);
         }
 
-        match owner::owner(&spec.name, &candidates, spec.conditions.once.unwrap_or_default()) {
+        // Members that are too new for the event still count towards the quorum.
+        let quorum = spec.conditions.once.unwrap_or_default();
+        if owner::check_quorum(&candidates, quorum).is_err() {
+            return Owner::Nobody;
+        }
+
+        candidates.retain(|candidate| self.handles(me, candidate.name, event));
+        match owner::owner(&spec.name, &candidates, Quorum::None) {
             Ok(name) if name == me => Owner::Me,
             Ok(name) => Owner::Other(name.into()),
             Err(_) => Owner::Nobody,
@@ -137,6 +157,7 @@ impl OwnerView {
     pub(super) fn would_own(&self, me: &str, spec: &HandlerSpec, event: &Event) -> bool {
         let mut candidates = self.candidates(&spec.conditions, event);
         set_status(&mut candidates, me, MemberStatus::Alive);
+        candidates.retain(|candidate| self.handles(me, candidate.name, event));
         owner::owner(&spec.name, &candidates, Quorum::None) == Ok(me)
     }
 
@@ -184,6 +205,23 @@ impl OwnerView {
                 candidate => candidate,
             })
             .collect()
+    }
+
+    /// False if a member may have first joined after this event was sent, and so would never handle it. The host `me` has
+    /// the event, so an error here repeats a job instead of losing it.
+    fn handles(&self, me: &str, name: &str, event: &Event) -> bool {
+        let (Event::User { origin, .. }, Some(&listed_since)) = (event, self.listed_since.get(name)) else {
+            return true;
+        };
+        if name == me || !origin.is_known() {
+            return true;
+        }
+
+        if origin.sender.as_deref() == Some(name) {
+            listed_since < origin.sent_at + NEW_SENDER_ALLOWANCE
+        } else {
+            listed_since < origin.sent_at
+        }
     }
 
     fn status(&self, name: &str) -> Option<MemberStatus> {
@@ -251,7 +289,7 @@ impl OwnersAtArrival {
 mod tests {
     use super::*;
     use crate::scripts::shell::Shell;
-    use fyrd_core::serf::{RawAddr, Tags};
+    use fyrd_core::serf::{Origin, RawAddr, Tags};
     use fyrd_runtime::members::owner::owner;
 
     fn member(name: &str, status: MemberStatus) -> Arc<Member> {
@@ -294,6 +332,85 @@ mod tests {
                 .map(|name| member(name, MemberStatus::Failed))
                 .collect(),
         })
+    }
+
+    fn at(second: u64) -> Time {
+        Time::ZERO + Duration::from_secs(second)
+    }
+
+    /// A view of live members. "a" was always listed, and "b" and "c" since these seconds.
+    fn view_with_newcomers(b: u64, c: u64) -> OwnerView {
+        OwnerView {
+            listed_since: [("b".into(), at(b)), ("c".into(), at(c))].into(),
+            ..view(&["a", "b", "c"].map(|name| (name, MemberStatus::Alive)))
+        }
+    }
+
+    fn sent_at_second_100(sender: &str) -> Event {
+        Event::User {
+            ltime: 1,
+            name: "deploy".into(),
+            payload: Vec::new(),
+            coalesce: false,
+            origin: Origin {
+                stamp: 1,
+                sender: Some(sender.into()),
+                sent_at: at(100),
+            },
+        }
+    }
+
+    /// The owners of 100 handlers that need a majority, as `me` sees them.
+    fn owners_of(view: &OwnerView, me: &str, event: &Event) -> String {
+        let mut spec =
+            HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
+        let mut owners = BTreeSet::new();
+        for job in 0..100 {
+            spec.name = job.to_string();
+            let owner = view.owner(me, &spec, event, None);
+            assert_eq!(view.would_own(me, &spec, event), owner == Owner::Me);
+            match owner {
+                Owner::Me => owners.insert(me.to_owned()),
+                Owner::Other(name) => owners.insert(name.to_string()),
+                other => panic!("{other:?}"),
+            };
+        }
+        owners.into_iter().collect()
+    }
+
+    #[test]
+    fn only_members_listed_before_an_event_was_sent_own_its_jobs() {
+        let view = view_with_newcomers(99, 100);
+        assert_eq!(owners_of(&view, "a", &sent_at_second_100("a")), "ab");
+    }
+
+    #[test]
+    fn members_that_are_too_new_for_an_event_count_towards_its_quorum() {
+        let mut view = view_with_newcomers(200, 200);
+        assert_eq!(owners_of(&view, "a", &sent_at_second_100("a")), "a");
+
+        view.members.push((member("d", MemberStatus::Failed), None));
+        assert_eq!(owners_of(&view, "a", &sent_at_second_100("a")), "a");
+    }
+
+    #[test]
+    fn a_host_can_own_the_jobs_of_any_event_that_it_has_received() {
+        let view = view_with_newcomers(200, 200);
+        assert_eq!(owners_of(&view, "b", &sent_at_second_100("a")), "ab");
+    }
+
+    #[test]
+    fn a_sender_that_was_listed_just_after_its_event_can_own_the_jobs() {
+        let event = sent_at_second_100("b");
+        assert_eq!(owners_of(&view_with_newcomers(109, 109), "a", &event), "ab");
+        assert_eq!(owners_of(&view_with_newcomers(110, 110), "a", &event), "a");
+    }
+
+    #[test]
+    fn any_member_can_own_a_job_whose_event_has_no_known_time() {
+        let view = view_with_newcomers(200, 200);
+        assert_eq!(owners_of(&view, "a", &user_event(1)), "abc");
+        assert_eq!(owners_of(&view, "a", &member_failed_event(&["x"])), "abc");
     }
 
     #[test]

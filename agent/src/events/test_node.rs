@@ -46,6 +46,7 @@ impl TestNode {
             status: MemberStatus::Failed,
             status_ltime: 1,
             since: clock::now(),
+            listed_since: None,
         });
         config.restored.memory.members.extend(failed);
 

@@ -86,6 +86,13 @@ impl Node {
         self.serf.status_since(name)
     }
 
+    /// Since when this node has listed a member's present install. `None` if it has done so since its first contact with
+    /// its cluster, or does not list the member.
+    #[doc(hidden)]
+    pub fn listed_since(&self, name: &str) -> Option<Time> {
+        self.serf.listed_since(name)
+    }
+
     /// The number of known members, including this node and those that have failed or left.
     pub fn known(&self) -> usize {
         self.serf.member_count()

@@ -49,6 +49,7 @@ impl PreformedCluster {
             status: serf::MemberStatus::Alive,
             status_ltime: 0,
             since: Time::ZERO,
+            listed_since: None,
         })
     }
 }

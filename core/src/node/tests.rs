@@ -78,6 +78,7 @@ fn a_rebuilt_snapshot_includes_restored_members_not_yet_contacted() {
         status,
         status_ltime: 3,
         since: Time::from_nanos(5),
+        listed_since: None,
     };
     let members = vec![
         member("alive", MemberStatus::Alive),

@@ -567,6 +567,11 @@ impl Serf {
         self.members.status_since(name)
     }
 
+    /// The time since which this node has listed a member's present install; `None` if it always has.
+    pub(crate) fn listed_since(&self, name: &str) -> Option<Time> {
+        self.members.listed_since(name)
+    }
+
     /// The last known network coordinate of a member or of this node.
     pub fn coordinate(&self, name: &str) -> Option<WireCoordinate> {
         let coordinates = &self.members.coordinates;

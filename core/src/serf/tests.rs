@@ -42,6 +42,7 @@ pub(super) fn member_record(name: &str, status: MemberStatus) -> MemberRecord {
         status,
         status_ltime: 10,
         since: Time::from_nanos(5),
+        listed_since: None,
     }
 }
 

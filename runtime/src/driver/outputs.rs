@@ -246,6 +246,7 @@ fn with_unix_time(record: Record) -> Record {
     match record {
         Record::Member(member) => Record::Member(MemberRecord {
             since: clock::to_unix(member.since),
+            listed_since: member.listed_since.map(clock::to_unix),
             ..member
         }),
         Record::Install(install) => Record::Install(InstallRecord {

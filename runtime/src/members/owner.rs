@@ -116,18 +116,9 @@ impl NoOwner {
 /// Guests (hosts behind NAT) own no job. Templates and the library do not list them, and would otherwise choose a
 /// different owner.
 pub fn owner<'a>(key: &str, candidates: &[Candidate<'a>], quorum: Quorum) -> Result<&'a str, NoOwner> {
-    let with_status = |status| {
-        candidates
-            .iter()
-            .filter(move |candidate| candidate.status == status && !candidate.tags.contains_key(GUEST))
-    };
-    let alive: Vec<_> = with_status("alive").collect();
-    let total = alive.len() + with_status("failed").count();
-    if !quorum.is_met(alive.len(), total) {
-        let alive = alive.len();
-        return Err(NoOwner::NoQuorum { alive, total });
-    }
+    check_quorum(candidates, quorum)?;
 
+    let alive: Vec<_> = with_status(candidates, "alive").collect();
     let any_ready = alive.iter().any(|candidate| has_ready_tags(candidate.tags));
     alive
         .into_iter()
@@ -135,6 +126,27 @@ pub fn owner<'a>(key: &str, candidates: &[Candidate<'a>], quorum: Quorum) -> Res
         .map(|candidate| candidate.name)
         .max_by_key(|name| (score(name, key), *name))
         .ok_or(NoOwner::NoneAlive)
+}
+
+/// Checks that enough of the candidates are alive.
+pub fn check_quorum(candidates: &[Candidate<'_>], quorum: Quorum) -> Result<(), NoOwner> {
+    let alive = with_status(candidates, "alive").count();
+    let total = alive + with_status(candidates, "failed").count();
+    if quorum.is_met(alive, total) {
+        Ok(())
+    } else {
+        Err(NoOwner::NoQuorum { alive, total })
+    }
+}
+
+/// The candidates with this status, except for guests.
+fn with_status<'a, 'b>(
+    candidates: &'b [Candidate<'a>],
+    status: &str,
+) -> impl Iterator<Item = &'b Candidate<'a>> {
+    candidates
+        .iter()
+        .filter(move |candidate| candidate.status == status && !candidate.tags.contains_key(GUEST))
 }
 
 /// The score of a member for a job: the first 8 bytes of the SHA-256 sum of the name, a zero byte and the key.

@@ -18,7 +18,8 @@
 //! | `meta` | `identity` | 16 bytes, made at the first start |
 //!
 //! A member is: incarnation u32, status u8, status time u64, since u64 (ns since the Unix epoch), port u16,
-//! versions (6 bytes), address with a u8 length prefix, tags with a u16 length prefix.
+//! versions (6 bytes), address with a u8 length prefix, tags with a u16 length prefix, listed since u64 (ns since
+//! the Unix epoch; 0 or missing for always).
 //!
 //! An event's *place* is its index among the events with the same Lamport time. Its origin is an entry of its own, because
 //! Fyrd 0.2.0 reads the payload to the end of the parts.
@@ -224,7 +225,7 @@ pub(super) fn is_plausible_incarnation(incarnation: u32) -> bool {
 pub(super) fn encode_member(member: &MemberRecord) -> Vec<u8> {
     let facts = &*member.facts;
     let addr = facts.addr.as_bytes();
-    let mut out = Vec::with_capacity(32 + addr.len() + facts.meta.len());
+    let mut out = Vec::with_capacity(40 + addr.len() + facts.meta.len());
     out.extend(member.incarnation.to_be_bytes());
     out.push(member.status.code());
     out.extend(member.status_ltime.to_be_bytes());
@@ -237,10 +238,11 @@ pub(super) fn encode_member(member: &MemberRecord) -> Vec<u8> {
     let meta = facts.meta.get(..META_MAX).unwrap_or(&facts.meta);
     out.extend((meta.len() as u16).to_be_bytes());
     out.extend(meta);
+    out.extend(member.listed_since.map_or(0, Time::as_nanos).to_be_bytes());
     out
 }
 
-/// Decodes a member, with its timestamp clamped to `now`. Returns `None` if the bytes are invalid.
+/// Decodes a member, with its timestamps clamped to `now`. Returns `None` if the bytes are invalid.
 pub(super) fn decode_member(key: &[u8], value: &[u8], now: Time) -> Option<MemberRecord> {
     let name = decode_name(key).filter(|name| !name.is_empty())?;
     let mut fields = Cursor(value);
@@ -254,6 +256,8 @@ pub(super) fn decode_member(key: &[u8], value: &[u8], now: Time) -> Option<Membe
     let addr = RawAddr::from_bytes(fields.bytes(addr.into())?)?;
     let meta = fields.u16().map(usize::from).filter(|len| *len <= META_MAX)?;
     let meta = fields.bytes(meta)?.into();
+    let listed_since = fields.u64().filter(|nanos| *nanos != 0);
+    let listed_since = listed_since.map(|nanos| Time::from_nanos(nanos).min(now));
 
     let name = Arc::from(name);
     Some(MemberRecord {
@@ -268,6 +272,7 @@ pub(super) fn decode_member(key: &[u8], value: &[u8], now: Time) -> Option<Membe
         status,
         status_ltime,
         since,
+        listed_since,
     })
 }
 
@@ -548,6 +553,7 @@ mod tests {
             status: MemberStatus::Failed,
             status_ltime: 1 << 40,
             since: Time::from_nanos(77),
+            listed_since: Some(Time::from_nanos(66)),
         }
     }
 
@@ -562,13 +568,28 @@ mod tests {
         assert_eq!(decode_member(b"node-1", &value, now).as_ref(), Some(&member));
         let clamped = decode_member(b"node-1", &value, Time::from_nanos(50)).unwrap();
         assert_eq!(clamped.since, Time::from_nanos(50));
+        assert_eq!(clamped.listed_since, Some(Time::from_nanos(50)));
+    }
+
+    #[test]
+    fn a_member_that_an_older_release_has_stored_was_always_listed() {
+        let always = MemberRecord {
+            listed_since: None,
+            ..member()
+        };
+        let mut older = encode_member(&member());
+        older.truncate(older.len() - size_of::<u64>());
+        for value in [older, encode_member(&always)] {
+            let decoded = decode_member(b"node-1", &value, Time::from_nanos(100));
+            assert_eq!(decoded.as_ref(), Some(&always));
+        }
     }
 
     #[test]
     fn truncated_or_invalid_member_entries_are_rejected() {
         let good = encode_member(&member());
         let now = Time::from_nanos(100);
-        for len in 0..good.len() {
+        for len in 0..good.len() - size_of::<u64>() {
             assert_eq!(decode_member(b"n", &good[..len], now), None, "{len} bytes");
         }
         for name in [&b""[..], &[b'n'; PEER_NAME_MAX + 1], b"\xff"] {

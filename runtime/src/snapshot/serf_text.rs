@@ -274,6 +274,7 @@ impl Reader {
                 status: MemberStatus::Alive,
                 status_ltime: 0,
                 since: reading.now - Duration::from_nanos(index as u64),
+                listed_since: None,
             })
             .collect();
 
@@ -586,6 +587,7 @@ mod tests {
             status,
             status_ltime: 9,
             since: Time::from_nanos(since),
+            listed_since: None,
         }
     }
 

@@ -74,6 +74,7 @@ fn member(name: &str, status_ltime: u64) -> MemberRecord {
         status: MemberStatus::Alive,
         status_ltime,
         since: Time::from_nanos(5),
+        listed_since: None,
     }
 }
 

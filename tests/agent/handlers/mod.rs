@@ -4,6 +4,7 @@ mod departures;
 mod directory;
 mod directory_changes;
 mod examples;
+mod late_events;
 mod leaving;
 mod once;
 mod only_candidate;

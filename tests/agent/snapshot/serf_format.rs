@@ -117,6 +117,7 @@ fn persisted_state(peer: &Agent, seen: u64) -> PersistedState {
         status,
         status_ltime: 1,
         since: Time::from_nanos(since),
+        listed_since: None,
     };
 
     PersistedState {

@@ -26,6 +26,7 @@ fn locked_out(members: impl IntoIterator<Item = (String, SocketAddr)>) -> Config
             status: MemberStatus::Failed,
             status_ltime: 0,
             since: Time::ZERO,
+            listed_since: None,
         });
     }
     Config::new(node).with_keyring(ring(OTHER_KEY))

@@ -35,6 +35,7 @@ fn record(name: &str, status: MemberStatus) -> MemberRecord {
         status,
         status_ltime: 0,
         since: START,
+        listed_since: None,
     }
 }
 

@@ -200,6 +200,7 @@ impl InheritedFailures {
             status: MemberStatus::Failed,
             status_ltime: failure.ltime,
             since: failure.failed_at,
+            listed_since: Some(failure.failed_at),
         })
     }
 }

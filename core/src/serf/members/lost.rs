@@ -105,6 +105,7 @@ impl LostMembers {
             status: MemberStatus::Failed,
             status_ltime: member.status_ltime,
             since,
+            listed_since: member.listed_since,
         };
         let name = Arc::clone(&member.facts.name);
         self.0.insert(

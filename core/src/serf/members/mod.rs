@@ -21,6 +21,7 @@ mod exemptions;
 mod inherited;
 mod intent_gossip;
 mod intent_status;
+mod listed_since;
 mod lost;
 mod reaping;
 mod rejoin_wait;
@@ -65,6 +66,8 @@ pub struct MemberEntry {
     pub status_ltime: u64,
     /// The time at which the member joined.
     pub joined_at: Time,
+    /// The time since which this node has listed the member's present install. `None` if it always has.
+    pub listed_since: Option<Time>,
 }
 
 impl Named for MemberEntry {
@@ -81,6 +84,7 @@ impl MemberEntry {
             status: MemberStatus::Alive,
             status_ltime: 0,
             joined_at: Time::ZERO,
+            listed_since: None,
         }
     }
 
@@ -382,6 +386,7 @@ impl MemberList {
             status: entry.status,
             status_ltime: entry.status_ltime,
             since: self.status_since(name).unwrap_or(now),
+            listed_since: entry.listed_since,
         })
     }
 

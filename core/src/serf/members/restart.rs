@@ -47,7 +47,13 @@ impl MemberList {
                 .insert(Arc::clone(&facts.name), member.clone());
         } else if self.table.len() < MAX_MEMBERS {
             let facts = self.restore_exemption(member);
-            self.insert_gone(&facts, *status, *status_ltime, (*since).min(cx.now));
+            self.insert_gone(
+                &facts,
+                *status,
+                *status_ltime,
+                (*since).min(cx.now),
+                member.listed_since,
+            );
         } else {
             let name = &facts.name;
             warn!(target: "serf", "The member list is full ({MAX_MEMBERS} members); dropping {name}, which has \
@@ -170,7 +176,7 @@ impl MemberList {
         };
         let has_tombstone = self.inherited_failures.tombstone_ltime(&facts.name).is_some();
         let since = self.inherited_failures.take(&facts.name).unwrap_or(cx.now);
-        let id = self.insert_gone(facts, status, status_ltime, since);
+        let id = self.insert_gone(facts, status, status_ltime, since, record.listed_since);
         if has_tombstone && status == MemberStatus::Left {
             self.exempt(&facts.name, Exemption::Failed);
         }
@@ -215,10 +221,12 @@ impl MemberList {
         status: MemberStatus,
         status_ltime: u64,
         since: Time,
+        listed_since: Option<Time>,
     ) -> MemberId {
         let id = self.table.insert(MemberEntry {
             status,
             status_ltime,
+            listed_since,
             ..MemberEntry::new_alive(facts)
         });
         self.gone_since.insert(id, since);

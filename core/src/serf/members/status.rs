@@ -48,7 +48,7 @@ impl MemberList {
                     };
                     self.unconfirmed_returns.insert(id, known);
                 }
-                entry.facts = Arc::clone(facts);
+                entry.update_facts(cx.now, facts);
                 entry.status = MemberStatus::Alive;
                 entry.joined_at = joined_at;
             }
@@ -72,6 +72,7 @@ impl MemberList {
                 },
                 status_ltime: ltime,
                 joined_at,
+                listed_since: self.listed_since_of_new_entry(cx, facts),
             };
             self.reaped_to_redial.forget(&facts.name);
             self.left_before_join.remove(&facts.name);
@@ -147,6 +148,7 @@ impl MemberList {
         if let Some(known) = known.filter(|known| known.entry.status == Left) {
             entry.facts = known.entry.facts;
             entry.joined_at = known.entry.joined_at;
+            entry.listed_since = known.entry.listed_since;
             // With the time of a later join, the old leave would override the failure that peers have seen.
             if entry.status == Alive && gone != State::Left {
                 entry.status_ltime = known.entry.status_ltime;
@@ -224,7 +226,7 @@ impl MemberList {
                 // If this node is alone, a relay has assigned it its address before any member knew the old one.
                 !is_alone
             };
-            entry.facts = Arc::clone(facts);
+            entry.update_facts(cx.now, facts);
         }
         if cx.is_me(&facts.name) {
             cx.facts = (**facts).clone();

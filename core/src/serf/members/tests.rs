@@ -3,6 +3,7 @@
 mod exemptions;
 mod failures;
 mod intents;
+mod listed_since;
 mod rejoin_wait;
 mod restart;
 mod status;
@@ -45,6 +46,7 @@ fn record(name: &str, status: MemberStatus, status_ltime: u64) -> MemberRecord {
         status,
         status_ltime,
         since: START - secs(100),
+        listed_since: None,
     }
 }
 

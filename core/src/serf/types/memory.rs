@@ -153,6 +153,8 @@ pub struct MemberRecord {
     pub status_ltime: u64,
     /// The time at which the member joined, failed or left.
     pub since: Time,
+    /// The time since which this node has listed the member's present install. `None` if it always has.
+    pub listed_since: Option<Time>,
 }
 
 /// A user event that was handled, or that this node has decided to ignore.

@@ -63,6 +63,7 @@ impl Restored {
         let (mut loaded, recorder) = open_reserved(config, lock, clock::to_unix(clock::now()))?;
         for member in &mut loaded.memory.members {
             member.since = clock::from_unix(member.since);
+            member.listed_since = member.listed_since.map(clock::from_unix);
         }
 
         if let Some(install) = &mut loaded.memory.install {

@@ -451,6 +451,7 @@ fn add_with_stored_peers(world: &mut World, name: &str, peers: &[HostId]) -> Hos
                 status: MemberStatus::Alive,
                 status_ltime: 1,
                 since: Time::from_nanos(since),
+                listed_since: None,
             }
         })
         .collect();
