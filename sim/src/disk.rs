@@ -17,7 +17,9 @@ use super::net::Net;
 pub(super) use contents::CommonMembers;
 use contents::Contents;
 use fyrd_core::node::StoreStatus;
-use fyrd_core::node::memory::{Commit, Marks, MemberRecord, PersistedState, Record};
+use fyrd_core::node::memory::{
+    Commit, EarlyEvent, EventRole, Marks, MemberRecord, PersistedState, Record, SeenEvent,
+};
 use fyrd_core::time::Time;
 
 /// Shortest time between two flushes while no output waits for one.
@@ -58,6 +60,7 @@ pub(super) struct Store {
     /// True if the next commit replaces the whole content of the disk.
     replaces_all: bool,
     last_flush: Time,
+    last_write: Option<Time>,
     flush_state: FlushState,
     /// The number of events that listeners had received at the last commit that was flushed.
     delivered_events: usize,
@@ -94,6 +97,7 @@ impl Default for Store {
             last: 0,
             replaces_all: false,
             last_flush: Time::ZERO,
+            last_write: None,
             flush_state: FlushState::Idle,
             delivered_events: 0,
             notifications: VecDeque::new(),
@@ -163,6 +167,37 @@ impl Store {
         self.contents.mark(self.flushed);
     }
 
+    /// Drops the stamps, the senders and the install, as Fyrd 0.2.0 does.
+    pub fn convert_to_fyrd_020(&mut self) {
+        let stored = self.persisted_state();
+        self.flushed.event_floor = stored.event_floor();
+        self.contents = Contents::default();
+        self.contents.mark(self.flushed);
+
+        let events = stored.events.into_iter().map(|event| SeenEvent {
+            stamp: 0,
+            sender: None,
+            role: EventRole::Received,
+            ..event
+        });
+        let early_events = stored
+            .early_events
+            .into_iter()
+            .map(|event| EarlyEvent { stamp: 0, ..event });
+        let records = (stored.members.into_iter().map(Record::Member))
+            .chain(events.map(Record::Event))
+            .chain(early_events.map(Record::EarlyEvent))
+            .chain(stored.queries.into_iter().map(Record::Query));
+        for record in records {
+            self.contents.apply(record);
+        }
+    }
+
+    /// The time of day at which the node last wrote to this store.
+    pub fn last_write(&self) -> Option<Time> {
+        self.last_write
+    }
+
     /// Takes the notifications that the node has not received yet.
     pub fn take_notifications(&mut self) -> VecDeque<StoreStatus> {
         std::mem::take(&mut self.notifications)
@@ -175,6 +210,9 @@ impl Store {
     }
 
     pub fn note(&mut self, record: Record) {
+        if let Record::Install(install) = &record {
+            self.last_write = Some(install.recorded_at);
+        }
         if matches!(record, Record::Member(_)) {
             for member in std::mem::take(&mut self.former_members) {
                 self.note(Record::ForgetMember(member.facts.name.clone()));

@@ -37,6 +37,9 @@ use fyrd_core::serf::{
 };
 use fyrd_core::time::Time;
 
+/// The time since the Unix epoch at which each world begins.
+const WALL_CLOCK_AT_START: Duration = Duration::from_secs(1_800_000_000);
+
 /// A simulated machine. Tests can read its lists. They grow until the world ends, or until
 /// [`World::take_events`](super::World::take_events) empties the list of events.
 #[derive(Debug)]
@@ -94,8 +97,6 @@ pub struct Host {
     keyring_file: Option<Keyring>,
     /// The primary key when the node last stopped; `None` before that, or without encryption.
     last_primary: Option<Key>,
-    /// True from a rename until the next start, which finds a snapshot of another name.
-    is_renamed: bool,
     /// The stored host keys, if the host takes part in their exchange.
     host_keys: Option<fyrd_core::serf::host_keys::Directory>,
     label: Vec<u8>,
@@ -149,7 +150,6 @@ impl Host {
             endpoint: None,
             keyring_file: cluster.key.clone().map(Keyring::new),
             last_primary: None,
-            is_renamed: false,
             host_keys: None,
             label: cluster.label.clone(),
             replay_window: cluster.replay_window,
@@ -299,6 +299,12 @@ impl Host {
         net.now + self.clock_ahead
     }
 
+    /// Converts a time of the host's clock to what its wall clock shows then.
+    fn to_wall_clock(&self, time: Time) -> Time {
+        let nanos = (time + WALL_CLOCK_AT_START).as_nanos();
+        Time::from_nanos(nanos.saturating_add_signed(self.wall_clock_error_ms * 1_000_000))
+    }
+
     /// Starts the host's node. `change` adapts the configuration for this start only.
     pub(super) fn start(&mut self, net: &mut Net, change: impl FnOnce(&mut NodeConfig)) {
         self.config.seed = net.rng.random();
@@ -373,7 +379,6 @@ impl Host {
             addresses = Addresses::Local(local);
         }
 
-        self.is_renamed = false;
         let keys = self.keyring().zip(self.last_primary.as_ref());
         let mut config = Config::new(node)
             .with_addresses(addresses)
@@ -387,7 +392,10 @@ impl Host {
         config.startup = Startup {
             has_other_key: keys.is_some_and(|(ring, last)| !ring.contains(last)),
             former_members: former,
-            ..Startup::default()
+            time_of_day: Some(self.to_wall_clock(self.clock(net))),
+            last_write: self.store.last_write(),
+            seeds_hash: self.seeds_hash,
+            was_stopped: self.config.rejoin_after_leave,
         };
         if let (Some(addr), Some(site)) = (net.links.inside(self.id), &self.site) {
             config = config.with_inside_address(addr, site.tag());
@@ -584,7 +592,10 @@ impl Host {
                 self.handle_input(net, Input::LookedUp(looked_up));
             }
             Effect::JoinFailed { again, .. } => self.failed_joins.push((net.now, again)),
-            Effect::Record(record) => {
+            Effect::Record(mut record) => {
+                if let Record::Install(install) = &mut record {
+                    install.recorded_at = self.to_wall_clock(install.recorded_at);
+                }
                 trace_record(net, self.id, &record);
                 self.store.note(record);
             }

@@ -130,7 +130,8 @@ impl Delegate for Serf {
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
     }
 
-    fn member_updated(&mut self, _now: Time, facts: &Arc<Facts>) {
+    fn member_updated(&mut self, now: Time, facts: &Arc<Facts>) {
+        self.cx.now = now;
         self.members.handle_updated(&mut self.cx, facts);
     }
 

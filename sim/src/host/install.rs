@@ -38,7 +38,6 @@ impl World {
         host.store.disown();
         #[cfg(feature = "campaign")]
         host.sent.note_lost_snapshot();
-        host.is_renamed = true;
         self.net.rename(id, name);
         #[cfg(feature = "campaign")]
         self.net.note_step(id, Step::Renamed);
@@ -67,7 +66,7 @@ impl World {
                 #[cfg(feature = "campaign")]
                 host.sent.note_lost_snapshot();
             }
-            OldSnapshot::Fyrd020 => {}
+            OldSnapshot::Fyrd020 => host.store.convert_to_fyrd_020(),
         }
         #[cfg(feature = "campaign")]
         self.net.note_step(id, Step::SnapshotConverted(kind));

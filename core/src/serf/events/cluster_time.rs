@@ -19,12 +19,12 @@ pub(super) struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// A clock that showed `time` at `set_at`. It does not run backwards if that is after `now`.
-    pub fn new(time: u64, set_at: Time, now: Time) -> ClusterClock {
+    /// A clock that shows this time now.
+    pub fn new(time: u64, now: Time) -> ClusterClock {
         ClusterClock {
             // On the wire, 0 stands for no time.
             time: time.max(1),
-            set_at: set_at.min(now),
+            set_at: now,
             latest_stamp: 0,
             jumps: 0,
         }
@@ -101,14 +101,8 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_adds_the_time_since_the_last_record_only_if_that_is_positive() {
-        assert_eq!(ClusterClock::new(500, at(10), at(30)).read(at(40)), 530);
-        assert_eq!(ClusterClock::new(500, at(90), at(30)).read(at(40)), 510);
-    }
-
-    #[test]
     fn stamps_are_distinct_and_do_not_make_the_clock_run_fast() {
-        let mut clock = ClusterClock::new(100, at(0), at(0));
+        let mut clock = ClusterClock::new(100, at(0));
         for (now, expected) in [(0, 101), (0, 102), (10, 111), (20, 121)] {
             let stamp = clock.next_stamp(at(now));
             clock.witness_stamp(at(now), stamp);
@@ -119,7 +113,7 @@ mod tests {
 
     #[test]
     fn the_clock_is_never_set_below_a_stamp() {
-        let mut clock = ClusterClock::new(900, at(0), at(0));
+        let mut clock = ClusterClock::new(900, at(0));
         clock.witness_stamp(at(0), 300);
         clock.witness(at(0), 200);
         assert_eq!(clock.read(at(0)), 900);

@@ -26,7 +26,7 @@ const CLOCK_LAG_MAX: Duration = Duration::from_secs(1);
 #[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct Startup {
-    /// The time since the Unix epoch, at which a new install's cluster time begins. The default is the node's clock.
+    /// The time since the Unix epoch, from which the cluster time continues. The default is the node's clock.
     pub time_of_day: Option<Time>,
     /// The time since the Unix epoch at which the snapshot was last written, if that is known.
     pub last_write: Option<Time>,
@@ -79,10 +79,12 @@ pub(super) struct Install {
 
 impl Install {
     pub fn new(cx: &Context, persisted: &PersistedState, startup: &Startup) -> Install {
+        let time_of_day = startup.time_of_day.unwrap_or(cx.now);
         let state = persisted
             .install
-            .unwrap_or_else(|| first_record(cx.now, persisted, startup));
-        let mut clock = ClusterClock::new(state.time, state.recorded_at, cx.now);
+            .unwrap_or_else(|| first_record(time_of_day, persisted, startup));
+        let downtime = millis(time_of_day.since(state.recorded_at));
+        let mut clock = ClusterClock::new(state.time.saturating_add(downtime), cx.now);
         for stamp in persisted.events.iter().filter_map(SeenEvent::senders_stamp) {
             clock.witness_stamp(cx.now, stamp);
         }
@@ -319,12 +321,11 @@ impl Install {
 }
 
 /// The record of a new node, or of one whose snapshot was written by an old version. That has joined if it has members.
-fn first_record(now: Time, persisted: &PersistedState, startup: &Startup) -> InstallRecord {
-    let time_of_day = startup.time_of_day.unwrap_or(now);
+fn first_record(time_of_day: Time, persisted: &PersistedState, startup: &Startup) -> InstallRecord {
     let last_write = startup.last_write.unwrap_or(time_of_day).min(time_of_day);
     let record = InstallRecord {
         time: millis(last_write.since(Time::ZERO)),
-        recorded_at: now - time_of_day.since(last_write),
+        recorded_at: last_write,
         seeds_hash: startup.seeds_hash,
         ..InstallRecord::default()
     };

@@ -85,6 +85,16 @@ impl MemberList {
         }
         self.changes_outside_table += 1;
         self.write_unlisted_to_snapshot(cx, unlisted);
+
+        // The remaining members are those of a first contact.
+        self.has_stored_members = false;
+        let remaining: Vec<MemberId> = self.table.iter().map(|(id, _)| id).collect();
+        for id in remaining {
+            if let Some(entry) = self.table.get_mut(id) {
+                entry.listed_since = None;
+            }
+            self.request_snapshot_record(cx, id);
+        }
     }
 
     /// The members that were alive in the last run, including those that have reappeared. Empty after

@@ -77,7 +77,7 @@ impl PersistedState {
 pub struct InstallRecord {
     /// The cluster time at `recorded_at`.
     pub time: u64,
-    /// When the record was made, on the node's clock.
+    /// When the record was made. The node emits a time of its clock, and expects it back as a time since the Unix epoch.
     pub recorded_at: Time,
     /// The cluster time of the first contact. Events that are stamped after it are handled.
     pub since: Option<u64>,

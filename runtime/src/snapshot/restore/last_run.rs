@@ -66,10 +66,6 @@ impl Restored {
             member.listed_since = member.listed_since.map(clock::from_unix);
         }
 
-        if let Some(install) = &mut loaded.memory.install {
-            install.recorded_at = clock::from_unix(install.recorded_at);
-        }
-
         if let Some(backup) = &loaded.imported {
             info!(target: "serf", "Imported the Serf snapshot; the original is kept as {}", backup.display());
         }

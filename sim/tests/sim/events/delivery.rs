@@ -21,6 +21,7 @@ fn forged_event(ltime: u64, name: &str, payload: &[u8]) -> Vec<u8> {
         name,
         payload,
         coalesce: false,
+        ..UserEvent::default()
     }))
 }
 

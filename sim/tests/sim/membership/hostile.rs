@@ -249,6 +249,7 @@ fn a_huge_forged_lamport_time_does_not_block_later_messages() {
             name: "e",
             payload: b"",
             coalesce: false,
+            ..UserEvent::default()
         };
         let leave = LeaveIntent {
             ltime,
@@ -539,6 +540,7 @@ fn new_events_and_queries_are_still_delivered_when_a_flood_fills_their_buffers()
             name: &name,
             payload: &payload,
             coalesce: false,
+            ..UserEvent::default()
         };
         assert_eq!(deliver(&SerfMessage::UserEvent(event)), 1, "event {i} of {flood}");
     }
@@ -549,6 +551,7 @@ fn new_events_and_queries_are_still_delivered_when_a_flood_fills_their_buffers()
         name: "e0",
         payload: &payload,
         coalesce: false,
+        ..UserEvent::default()
     };
     assert_eq!(deliver(&SerfMessage::UserEvent(first)), 0);
 
