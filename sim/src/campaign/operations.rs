@@ -190,10 +190,10 @@ impl Walk {
             self.start(host);
         }
 
-        let timeouts = Timeouts::of(&self.world.config.profile, self.machines.len());
-        let end = self.world.now() + timeouts.recover;
-        while self.find_split().is_some() && self.world.now() < end {
-            self.run_for(CHECK_INTERVAL);
+        self.run_until_whole();
+        if self.find_split().is_some() {
+            self.join_renamed_seeds();
+            self.run_until_whole();
         }
         // Otherwise the checker would wait for no event of the hosts that are apart.
         if let Some(what) = self.find_split() {
@@ -208,6 +208,28 @@ impl Walk {
         self.run_for(CHECK_INTERVAL);
         while self.watch.is_waiting() {
             self.run_for(CHECK_INTERVAL);
+        }
+    }
+
+    fn run_until_whole(&mut self) {
+        let timeouts = Timeouts::of(&self.world.config.profile, self.machines.len());
+        let end = self.world.now() + timeouts.recover;
+        while self.find_split().is_some() && self.world.now() < end {
+            self.run_for(CHECK_INTERVAL);
+        }
+    }
+
+    /// Hosts that remember a seed under its old name may not merge with its new cluster until an operator joins them.
+    fn join_renamed_seeds(&mut self) {
+        for seed in self.seeds.concat() {
+            if self.world.host(seed).name() == format!("h{}", seed.0) {
+                continue;
+            }
+            for host in self.members(self.machines[&seed].cluster) {
+                if host != seed {
+                    self.world.join_without_replay(host, seed);
+                }
+            }
         }
     }
 
