@@ -8,9 +8,7 @@ use crate::transport::Plaintext;
 use crate::{HostId, OldSnapshot, World};
 use fyrd_core::node::{CommandId, ExchangeId};
 use fyrd_core::time::Time;
-
-/// The first byte of a push/pull.
-const PUSH_PULL: u8 = 6;
+use fyrd_core::wire::{StreamDecoder, StreamMessage};
 
 /// The log of a world, in the order in which things happened.
 #[derive(Debug, Default)]
@@ -95,7 +93,7 @@ impl Net {
 
     pub(crate) fn note_dial(&mut self, request: Request, plain: Option<&Plaintext>) {
         if let Some(history) = &mut self.history
-            && plain.is_some_and(|plain| plain.bytes.first() == Some(&PUSH_PULL))
+            && plain.is_some_and(|plain| offers_state(&plain.bytes))
         {
             history.requests.insert(request, self.now);
         }
@@ -119,5 +117,15 @@ impl Net {
         {
             self.note_step(request.dialler, Step::PushPull { peer, dialled_at });
         }
+    }
+}
+
+/// Returns true for a push/pull, except an empty one, with which a node only reads a stranger's member list.
+fn offers_state(plain: &[u8]) -> bool {
+    let mut decoder = StreamDecoder::default();
+    decoder.push(plain);
+    match decoder.message() {
+        Ok(StreamMessage::PushPull(state)) => !state.nodes.is_empty() || !state.user_state.is_empty(),
+        _ => false,
     }
 }
