@@ -4,7 +4,8 @@
 //!
 //! * snapshots, each with the output of that release's `snapshot inspect -format=json`, and with `resumed.json` if it has
 //!   a stored keyring and queued runs;
-//! * `host/`, with a keyring file, its host key and its known hosts.
+//! * `host/`, with a keyring file, its host key and its known hosts;
+//! * `default/`, with the state directories of two hosts that have default snapshots.
 //!
 //! These files never change. Only the last release also has `agent.json` and the files that it names, with `rpc.jsonl` and
 //! `http.txt` for the agent that runs with it; and `flags.txt`, `configs/` and `profiles/`, which are only checked.
@@ -24,6 +25,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use support::port::Port;
 use support::{Agent, AgentBuilder, Kind, TIMEOUT, http};
 
 /// The node name of the agent configured by `agent.json`.
@@ -33,24 +35,72 @@ const NAME: &str = "released";
 fn everything_that_worked_with_a_release_still_works() {
     let releases = entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released"));
     assert!(releases.len() >= 2, "{releases:?}");
-    for release in releases {
-        println!("{}", release.display());
-        check_flags(&release);
-        check_configs(&release);
-        check_snapshots(&release);
+    // An agent whose members are gone waits for a minute before it resumes its queued runs.
+    support::run_in_parallel(&releases, |release| {
+        check_flags(release);
+        check_configs(release);
+        check_snapshots(release);
         if release.join("resumed.json").exists() {
-            check_keyring_and_queued_runs(&release);
+            check_keyring_and_queued_runs(release);
         }
         if release.join("host").exists() {
             check_host_keys(&release.join("host"));
         }
         if release.join("agent.json").exists() {
-            let mut agent = start_agent(&release);
-            check_http(&agent, &release);
-            check_rpc(&agent, &release);
+            let mut agent = start_agent(release);
+            check_http(&agent, release);
+            check_rpc(&agent, release);
             assert_eq!(agent.wait_for_exit(), Some(0), "rpc.jsonl ends with a leave");
         }
-    }
+    });
+}
+
+/// Both hosts had rotated their key. `web-2` had handled `v1` to `v5`. `web-1` had handled `v1` and `v2`, and had queued
+/// runs for `v3` to `v5`. It was then restarted alone, and accepted `v6` and `v7`, which wait for its join.
+#[test]
+fn a_default_snapshot_keeps_its_rotated_key_queued_runs_and_waiting_events() {
+    const FIRST_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+    const ROTATED_KEY_FINGERPRINT: &str = "05c795b6";
+    const HANDLER: &str = "user:deploy=cat >>runs; while [ -e hold ]; do sleep 0.1; done";
+
+    let states = tempfile::tempdir().expect("a directory");
+    let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/719277bf");
+    copy(&release.join("default"), states.path());
+    // The name of a default snapshot depends on the port.
+    let ports = [27201, 27202].map(|number| {
+        support::eventually("the port is free", TIMEOUT, || {
+            Port::try_reserve(number).ok_or(format!("{number} is in use"))
+        })
+    });
+    let host = |name: &str, port: &Port| {
+        let state = format!("STATE_DIRECTORY={}", states.path().join(name).display());
+        AgentBuilder::new(Kind::Fyrd, name)
+            .launcher(&["env".to_owned(), state])
+            .port(port)
+            .key(Some(FIRST_KEY))
+            .arg(format!("-event-handler={HANDLER}"))
+    };
+
+    let mut sender = host("web-1", &ports[0])
+        .arg("-retry-join=127.0.0.1:27202")
+        .start();
+    assert_eq!(
+        sender.info()["encryption"]["primary_key"],
+        ROTATED_KEY_FINGERPRINT
+    );
+    let peer = host("web-2", &ports[1]).start();
+    wait_for_runs(&sender, &["v3", "v4", "v5", "v6", "v7"]);
+    wait_for_runs(&peer, &["v6", "v7"]);
+
+    // A repeated run or event would come before the new one.
+    sender.signal("TERM");
+    sender.wait_for_exit();
+    sender.restart();
+    sender
+        .cli(&["event", "-coalesce=false", "deploy", "v8"])
+        .success();
+    wait_for_runs(&sender, &["v3", "v4", "v5", "v6", "v7", "v8"]);
+    wait_for_runs(&peer, &["v6", "v7", "v8"]);
 }
 
 // cargo-semver-checks does not follow the re-exports of `fyrd` into the internal crate `fyrd-runtime`.
@@ -65,6 +115,16 @@ const _: () = {
     is_value::<fyrd::Quorum>();
     has_default::<fyrd::Quorum>();
 };
+
+/// Waits for the run with the last of these payloads, and checks that the agent has had exactly these runs.
+#[track_caller]
+fn wait_for_runs(agent: &Agent, payloads: &[&str]) {
+    let last = payloads.last().expect("a payload");
+    support::until(&format!("{} runs {last}", agent.name()), || {
+        agent.lines("runs").iter().any(|run| run == last)
+    });
+    assert_eq!(agent.lines("runs"), payloads, "{}", agent.name());
+}
 
 /// The entries of a directory by name; empty if it does not exist.
 fn entries(directory: &Path) -> Vec<PathBuf> {
@@ -192,7 +252,7 @@ struct ResumedState {
 fn check_keyring_and_queued_runs(release: &Path) {
     let resumed: ResumedState =
         serde_json::from_str(&read_text(&release.join("resumed.json"))).expect("JSON");
-    for key in &resumed.keys {
+    support::run_in_parallel(&resumed.keys, |key| {
         let directory = tempfile::tempdir().expect("a directory");
         copy(&release.join("snapshot"), directory.path());
         let agent = AgentBuilder::new(Kind::Fyrd, &resumed.node)
@@ -210,7 +270,7 @@ fn check_keyring_and_queued_runs(release: &Path) {
             agent.lines("runs").len() >= resumed.runs.len()
         });
         assert_eq!(agent.lines("runs"), resumed.runs, "{key}");
-    }
+    });
 }
 
 /// Checks that the host key and the known hosts load with the public keys that the list has as text.

@@ -67,6 +67,12 @@ impl AgentBuilder {
         self
     }
 
+    /// Uses this gossip port, which the caller keeps reserved.
+    pub fn port(mut self, port: &Port) -> AgentBuilder {
+        self.port = Some(port.number());
+        self
+    }
+
     /// Adds a flag; `{port}` in it stands for the gossip port, `{rpc}` for the RPC port.
     pub fn arg(mut self, arg: impl Into<String>) -> AgentBuilder {
         self.args.push(arg.into());

@@ -49,12 +49,8 @@ impl Port {
         number
     }
 
-    /// The port number.
-    pub fn number(&self) -> u16 {
-        self.number
-    }
-
-    fn try_reserve(number: u16) -> Option<Port> {
+    /// Reserves this port, unless it is reserved or in use.
+    pub fn try_reserve(number: u16) -> Option<Port> {
         if TEST_VECTOR_PORTS
             .iter()
             .any(|named| (named ^ number).count_ones() <= 1)
@@ -81,5 +77,10 @@ impl Port {
             number,
             _reservation: reservation,
         })
+    }
+
+    /// The port number.
+    pub fn number(&self) -> u16 {
+        self.number
     }
 }
