@@ -18,6 +18,7 @@ mod address;
 mod commands;
 mod config;
 mod deferred;
+mod event_waits;
 mod hold;
 mod host_keys;
 mod input;
@@ -37,6 +38,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::node::commands::BroadcastWait;
+use crate::node::event_waits::EventWaits;
 use crate::node::hold::OutputHold;
 use crate::node::leave::Leave;
 use crate::serf::memory::{MemberRecord, Record};
@@ -81,6 +83,7 @@ pub struct Node {
     /// The time of the last input.
     now: Time,
     broadcast_waits: Vec<BroadcastWait>,
+    event_waits: EventWaits,
     last_token: u64,
     leave: Option<Leave>,
 }
@@ -100,7 +103,8 @@ impl Node {
         let leave = self.leave.as_ref().and_then(Leave::deadline);
         let swim = self.shared.next_deadline();
         let serf = self.serf.next_deadline();
-        [swim, serf, waits, leave, self.output_hold.deadline()]
+        let events = self.event_waits.deadline();
+        [swim, serf, waits, events, leave, self.output_hold.deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -110,7 +114,8 @@ impl Node {
     /// the Serf layer's requests to the SWIM layer, and reports the current clocks to the output hold.
     fn finish_input(&mut self, now: Time) {
         self.now = now;
-        self.serf.send_early_events(now);
+        self.send_early_events(now);
+        self.finish_event_waits(now);
 
         let mut finished = self.swim.take_finished_broadcasts();
         finished.extend(self.serf.take_finished_broadcasts());

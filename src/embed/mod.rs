@@ -114,8 +114,12 @@ impl Agent {
     /// Sends a user event to all members, including this one. In a burst of thousands of events, this method applies
     /// backpressure: it waits until the members can accept the event.
     ///
+    /// With a [snapshot](Builder::snapshot), it returns once the event is stored or sent, which usually takes one flush
+    /// of the disk. Concurrent calls share their flushes. If the disk has failed, it returns at once.
+    ///
     /// # Errors
-    /// If the encoded name and payload together exceed 512 bytes.
+    /// If the encoded name and payload together exceed 512 bytes. Also if a slow disk has not stored the event within
+    /// 5 s, and it has been sent to no member; it may then still be sent later.
     pub async fn user_event(&self, name: impl Into<String>, payload: impl AsRef<[u8]>) -> Result<(), Error> {
         let event = Command::UserEvent {
             name: name.into(),

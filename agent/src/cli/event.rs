@@ -1,19 +1,12 @@
 //! `event`: sends a user event.
 
 use std::ffi::OsString;
-use std::time::{Duration, Instant};
 
 use clap::Command;
 
 use super::{Failure, Terminal, flags, rpc};
-use crate::rpc::client::Client;
-use crate::rpc::stats::{self, Stats};
+use crate::rpc::stats;
 use crate::rpc::types::EventRequest;
-
-/// How long the command waits for a slow disk to store an event that waits for the join.
-const STORE_TIMEOUT: Duration = Duration::from_secs(5);
-
-const STORE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn define() -> Command {
     Command::new("event")
@@ -58,7 +51,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             .event(event)
             .await
             .map_err(rpc::failed("Error sending event"))?;
-        let stats = stats_once_stored(&mut client).await;
+        let stats = client.stats().await.unwrap_or_default();
         terminal.line(format!(
             "Event '{name}' dispatched! Coalescing enabled: {coalesce}"
         ));
@@ -68,7 +61,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             terminal.help(
                 "Note: the event waits for the agent to join its cluster and catch up. Its handlers on this host run within 60 s.\n",
             );
-            if !is_recording(&stats) || has_unstored_events(&stats) {
+            if stats::SNAPSHOT_STATE.get(&stats) != Some(stats::RECORDING) {
                 terminal.help(
                     "Warning: the agent has no working snapshot, so the event is lost if it stops before the join\n",
                 );
@@ -76,26 +69,4 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
         Ok(())
     })
-}
-
-/// The agent's statistics, once it has stored its waiting events, or has failed to. The agent answers the event early
-/// if its disk is slow.
-async fn stats_once_stored(client: &mut Client) -> Stats {
-    let deadline = Instant::now() + STORE_TIMEOUT;
-    loop {
-        let stats = client.stats().await.unwrap_or_default();
-        let is_pending = is_recording(&stats) && has_unstored_events(&stats);
-        if !is_pending || Instant::now() >= deadline {
-            return stats;
-        }
-        tokio::time::sleep(STORE_POLL_INTERVAL).await;
-    }
-}
-
-fn is_recording(stats: &Stats) -> bool {
-    stats::SNAPSHOT_STATE.get(stats) == Some(stats::RECORDING)
-}
-
-fn has_unstored_events(stats: &Stats) -> bool {
-    stats::EVENTS_UNSTORED.get(stats).is_some()
 }

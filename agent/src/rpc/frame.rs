@@ -96,16 +96,21 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 return Ok(self.buffer.get(start..self.consumed));
             }
 
-            self.buffer.drain(..self.consumed);
-            self.consumed = 0;
-            self.buffer.reserve(READ_BYTES);
-            if self.inner.read_buf(&mut *self.buffer).await? == 0 {
+            if self.read_more().await? == 0 {
                 if self.buffer.is_empty() {
                     return Ok(None);
                 }
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
+    }
+
+    /// Reads further bytes of the next object. Returns their number, which is 0 at the end of the stream. Cancel safe.
+    pub async fn read_more(&mut self) -> io::Result<usize> {
+        self.buffer.drain(..self.consumed);
+        self.consumed = 0;
+        self.buffer.reserve(READ_BYTES);
+        self.inner.read_buf(&mut *self.buffer).await
     }
 
     /// Reads and drops everything until the end of the stream, even after a malformed object.

@@ -27,8 +27,6 @@ const fn stat(group: &'static str, key: &'static str) -> Stat {
 pub const NAME: Stat = stat("agent", "name");
 pub const ENCRYPTED: Stat = stat("serf", "encrypted");
 pub const WAITING_FOR_JOIN: Stat = stat("events", "waiting_for_join");
-/// Present while the snapshot may lack an event that waits for the join.
-pub const EVENTS_UNSTORED: Stat = stat("events", "unstored");
 pub const DOUBTS: Stat = stat("doubts", "warning");
 pub const NOT_REJOINED: Stat = stat("not_rejoined", "warning");
 

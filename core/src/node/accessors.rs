@@ -22,11 +22,11 @@ use crate::time::Time;
 use crate::wire::WireCoordinate;
 
 impl Node {
-    /// Returns true if the broadcast queue has room for another user event. While it has not, the driver
-    /// delays [`Command::UserEvent`](crate::serf::Command::UserEvent), because the node itself applies no
-    /// backpressure.
+    /// Returns true if the broadcast queue has room for another user event, and not too many events wait for the disk.
+    /// Otherwise the driver delays [`Command::UserEvent`](crate::serf::Command::UserEvent), because the node itself
+    /// applies no backpressure.
     pub fn takes_events(&self) -> bool {
-        self.serf.has_room_for_event() || !self.swim.has_peers()
+        self.event_waits.has_room() && (self.serf.has_room_for_event() || !self.swim.has_peers())
     }
 
     /// This node's name.

@@ -1,9 +1,10 @@
-//! Executes user commands. Some of them complete only once their broadcast has been sent.
+//! Executes user commands. Some of them complete only once their broadcast has been sent, or their event stored.
 
 use std::time::Duration;
 
 use tracing::warn;
 
+use super::event_waits::{AcceptedEvent, EventProgress};
 use super::leave::{Broadcast, Leave, Step};
 use super::{CommandId, Node};
 use crate::serf::{Answer, Command, NoAnswer, QueryKey, Tags};
@@ -81,7 +82,7 @@ impl Node {
                 name,
                 payload,
                 coalesce,
-            } => self.send_user_event(now, id, &name, &payload, coalesce),
+            } => self.send_user_event(now, id, name, payload, coalesce),
             Command::Query(_) | Command::Ask { .. } | Command::Keys { .. } if !self.supports_queries() => {
                 self.answer_command(id, Answer::Failed("Feature not supported".to_owned()));
             }
@@ -105,17 +106,53 @@ impl Node {
         }
     }
 
-    fn send_user_event(&mut self, now: Time, id: CommandId, name: &str, payload: &[u8], coalesce: bool) {
-        self.serf.send_early_events(now);
-        let waiting = self.serf.events_awaiting_join_count();
-        if let Err(reason) = self.serf.user_event(name, payload, coalesce) {
+    fn send_user_event(&mut self, now: Time, id: CommandId, name: String, payload: Vec<u8>, coalesce: bool) {
+        self.send_early_events(now);
+        if let Err(reason) = self.serf.user_event(&name, &payload, coalesce) {
             self.answer_command(id, Answer::Failed(reason));
-        } else if self.serf.events_awaiting_join_count() > waiting {
-            // The event's record has not reached the hold yet, which would take the last commit for the current one.
-            self.output_hold.request_commit(now);
-            self.output_hold.complete_when_stored(id);
-        } else {
+            return;
+        }
+        if !self.serf.config().records {
             self.answer_command(id, Answer::Done);
+            return;
+        }
+
+        let event = AcceptedEvent {
+            command: id,
+            name,
+            payload,
+            commit: self.output_hold.request_flush(now),
+        };
+        self.event_waits.push(now, event, self.event_progress());
+    }
+
+    /// Sends the events whose wait for the join is over.
+    pub(super) fn send_early_events(&mut self, now: Time) {
+        self.serf.send_early_events(now);
+        self.event_waits.note_progress(self.event_progress());
+    }
+
+    fn event_progress(&self) -> EventProgress {
+        EventProgress {
+            clock: self.serf.event_time(),
+            awaiting_join: self.serf.events_awaiting_join_count(),
+        }
+    }
+
+    /// Completes the commands whose events have been sent.
+    pub(super) fn finish_sent_events(&mut self) {
+        for command in self.event_waits.take_sent() {
+            self.answer_command(command, Answer::Done);
+        }
+    }
+
+    /// Completes the commands whose events are stored, and fails those whose deadline has passed.
+    pub(super) fn finish_event_waits(&mut self, now: Time) {
+        let stored_commit = self.output_hold.last_stored_commit();
+        let has_store_failed = !self.output_hold.is_recording();
+        while let Some((command, answer)) = self.event_waits.poll_answer(now, stored_commit, has_store_failed)
+        {
+            self.answer_command(command, answer);
         }
     }
 

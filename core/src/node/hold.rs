@@ -66,6 +66,8 @@ pub(super) struct OutputHold {
     is_leave_committed: bool,
     /// The store has been asked to flush all commits up to this number without delay.
     last_urgent_commit: u64,
+    /// The highest commit for which the command of a user event waits.
+    last_requested_flush: u64,
     /// All commits up to this number are on the disk.
     last_stored_commit: u64,
     /// The highest commit whose clocks were sent before they were stored, because the disk was slow.
@@ -116,6 +118,7 @@ impl OutputHold {
             is_leaving: false,
             is_leave_committed: false,
             last_urgent_commit: 0,
+            last_requested_flush: 0,
             last_stored_commit: 0,
             last_commit_sent_unstored: 0,
             disk: DiskState::Healthy,
@@ -311,6 +314,19 @@ impl OutputHold {
         self.deferred.commit_now(now);
     }
 
+    /// Commits at once, and asks the store to flush without delay. Returns the number of that commit, which also covers
+    /// the records of the current input.
+    pub fn request_flush(&mut self, now: Time) -> u64 {
+        self.request_commit(now);
+        self.last_requested_flush = self.next_commit();
+        self.last_requested_flush
+    }
+
+    /// All commits up to this number are on the disk.
+    pub fn last_stored_commit(&self) -> u64 {
+        self.last_stored_commit
+    }
+
     /// Records that the node is leaving gracefully. From then on, changes to other members are not stored,
     /// because a rejoin after a restart needs the members from before the leave.
     pub fn begin_leave(&mut self) {
@@ -381,14 +397,17 @@ impl OutputHold {
         self.clocks_commit.max(self.last_commit + u64::from(has_changes))
     }
 
-    /// The highest commit that any held entry waits for.
+    /// The highest commit that any held entry or user event waits for.
     fn last_awaited_commit(&self) -> u64 {
         let lasts = [
             self.datagrams.back().map(|held| held.commit),
             self.streams.back().map(|held| held.commit),
             self.commands.back().map(|held| held.commit),
         ];
-        lasts.into_iter().flatten().max().unwrap_or(0)
+        lasts
+            .into_iter()
+            .flatten()
+            .fold(self.last_requested_flush, u64::max)
     }
 
     /// Adds a record to the next commit if the store needs it. Returns the record unless it is dropped or deferred.

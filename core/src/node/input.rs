@@ -90,6 +90,7 @@ impl Node {
 
     /// Handles the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
+        self.finish_sent_events();
         self.swim.handle_tick(&mut self.shared.at(now, &mut self.serf));
         self.serf.handle_tick(now);
         self.finish_input(now);
@@ -168,6 +169,7 @@ impl Node {
 
     /// Handles the operating system's refusal to send a datagram. `reason` is a message for users.
     pub fn handle_send_failed(&mut self, now: Time, to: SocketAddr, reason: &str) {
+        self.event_waits.note_send_failed(to);
         let cx = &mut self.shared.at(now, &mut self.serf);
         self.swim.handle_send_failed(cx, to, reason);
         self.finish_input(now);

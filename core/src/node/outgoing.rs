@@ -3,6 +3,8 @@
 //!
 //! See [`crate::node`] for the terms *gateway* and *guest*.
 
+use std::net::SocketAddr;
+
 use super::{Node, StreamId};
 use crate::serf::{Effect, Outgoing, Packet};
 use crate::swim::{Egress, PathTest};
@@ -34,7 +36,14 @@ impl Node {
             };
             match unheld {
                 Some(Outgoing::Packet(packet)) => {
+                    let recipient = match packet {
+                        Packet::Send { to, .. } => Some(to),
+                        Packet::Exchange { .. } | Packet::Reply { .. } => None,
+                    };
                     if let Some(packet) = self.route(packet) {
+                        if let Some(recipient) = recipient {
+                            self.note_sent_events(recipient, &packet);
+                        }
                         return Some(Outgoing::Packet(packet));
                     }
                 }
@@ -57,6 +66,22 @@ impl Node {
         let (to, plain) = self.swim.address_mut().gateway_client_mut()?.take_udp_visit()?;
         let by = Egress::Udp;
         Some(PathTest { by, to, plain })
+    }
+
+    /// Notes which awaited user events leave in this routed packet, if `recipient` is the address of a live peer.
+    fn note_sent_events(&mut self, recipient: SocketAddr, packet: &Packet) {
+        if let Packet::Send { to, plain, .. } = packet
+            && !self.event_waits.is_empty()
+            && recipient != self.serf.own_facts().socket()
+        {
+            let is_live = || {
+                self.swim
+                    .members()
+                    .live()
+                    .any(|member| member.facts.socket() == recipient)
+            };
+            self.event_waits.note_datagram(self.now, *to, plain, is_live);
+        }
     }
 
     /// Sets a message's next hop. Queues the message and returns `None` if the SWIM layer has yet to find

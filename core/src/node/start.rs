@@ -104,6 +104,7 @@ impl Node {
             relayed_acks: BTreeMap::new(),
             now,
             broadcast_waits: Vec::new(),
+            event_waits: Default::default(),
             last_token: 0,
             leave: None,
         };

@@ -17,7 +17,7 @@ use crate::wire::guest::{GuestMessage, Visit, Welcome};
 use crate::wire::message::{Dead, Message};
 use crate::wire::{FLAG_ACK, QueryResponse, SerfMessage};
 
-fn config() -> NodeConfig {
+pub(super) fn config() -> NodeConfig {
     let bound = ([10, 0, 0, 1], 7946).into();
     NodeConfig::new("n", bound, Profile::builtin("lan").unwrap(), 1)
 }
@@ -296,12 +296,12 @@ fn grant_port(request: &[u8]) -> Vec<u8> {
     answer
 }
 
-fn peer_address(number: u8) -> SocketAddr {
+pub(super) fn peer_address(number: u8) -> SocketAddr {
     ([10, 0, 1, number], 7946).into()
 }
 
 /// A node that knows the members "p1", "p2" and so on. They never answer.
-fn with_peers(config: impl Into<Config>, count: u8) -> Node {
+pub(super) fn with_peers(config: impl Into<Config>, count: u8) -> Node {
     let config = config.into();
     let peer = |number| {
         let config = NodeConfig::new(

@@ -420,6 +420,11 @@ impl Serf {
             .send(&mut self.cx, self.members.len(), name, payload, coalesce)
     }
 
+    /// The event clock: the Lamport time that the next user event gets.
+    pub(crate) fn event_time(&self) -> u64 {
+        self.events.clock().time()
+    }
+
     /// See [`Endpoint::set_receive_delay`](crate::endpoint::Endpoint::set_receive_delay).
     pub(crate) fn set_receive_delay(&mut self, delay: Duration) {
         self.queries.receive_delay = delay;

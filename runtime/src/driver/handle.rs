@@ -5,11 +5,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fyrd_keys::{HostId, Key, Keyring};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
 use super::callers::{self, PingResultSender, QueryReplies, QueryReplySender};
@@ -35,8 +35,7 @@ use fyrd_core::swim::measures::SwimMeasures;
 pub(super) const REQUEST_QUEUE_LEN: usize = 1024;
 
 /// The error for a user event that had to wait too long.
-pub(super) const TOO_MANY_EVENTS: &str =
-    "too many user events at once: this one was not sent, try again later";
+const TOO_MANY_EVENTS: &str = "too many user events at once: this one was not sent, try again later";
 
 /// The error for a request to a driver that has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,11 +53,12 @@ pub enum CommandError {
     Refused(String),
 }
 
-/// A user event that is queued until the node can send it. It is dropped if its deadline passes first.
+/// A user event that is queued until the node can send it. It is dropped if its caller stops waiting first.
 pub(super) struct QueuedUserEvent {
     pub event: Command,
     pub caller: oneshot::Sender<Answer>,
-    pub deadline: Option<Instant>,
+    /// Tells the caller that the node takes the event. `None` if the caller never withdraws it.
+    pub admission: Option<oneshot::Sender<()>>,
 }
 
 /// A message from a [`Handle`] to its driver.
@@ -125,34 +125,52 @@ impl Handle {
     /// node's backpressure admits it.
     pub async fn command(&self, command: Command) -> Result<Answer, Stopped> {
         if let Command::UserEvent { .. } = command {
-            return self.send_user_event(command, None).await;
+            let answered = self.queue_user_event(command, None).await?;
+            return self.wait_for_response(answered).await;
         }
         let (answer, answered) = oneshot::channel();
         self.send(Request::Command(command, answer)).await?;
         self.wait_for_response(answered).await
     }
 
-    /// Sends a user event like [`Handle::command`]. If the event would have to wait for longer than `limit`, it is
-    /// dropped, and the answer is an error.
-    pub async fn send_user_event_within(&self, limit: Duration, event: Command) -> Result<Answer, Stopped> {
-        let until = Instant::now() + limit;
-        let sent = timeout(limit, self.send_user_event(event, Some(until))).await;
-        sent.unwrap_or_else(|_| Ok(Answer::Failed(TOO_MANY_EVENTS.to_owned())))
+    /// Passes a user event to the node. Returns a future for the answer, which comes once the event is stored or sent, so
+    /// that the caller can submit further events meanwhile.
+    ///
+    /// # Errors
+    /// If the node's backpressure does not admit the event within `limit`. The event is then never sent.
+    pub async fn submit_user_event_within(
+        &self,
+        limit: Duration,
+        event: Command,
+    ) -> Result<impl Future<Output = Result<Answer, Stopped>> + use<>, CommandError> {
+        let too_many = || CommandError::Refused(TOO_MANY_EVENTS.to_owned());
+        let deadline = Instant::now() + limit;
+        let (admission, mut admitted) = oneshot::channel();
+        let queueing = self.queue_user_event(event, Some(admission));
+        let answered = timeout_at(deadline, queueing).await.map_err(|_| too_many())??;
+
+        if timeout_at(deadline, &mut admitted).await.is_err() {
+            // Closing the channel withdraws the event, unless the driver has just taken it.
+            admitted.close();
+            admitted.try_recv().map_err(|_| too_many())?;
+        }
+        let handle = self.clone();
+        Ok(async move { handle.wait_for_response(answered).await })
     }
 
-    pub(super) async fn send_user_event(
+    async fn queue_user_event(
         &self,
         event: Command,
-        until: Option<Instant>,
-    ) -> Result<Answer, Stopped> {
+        admission: Option<oneshot::Sender<()>>,
+    ) -> Result<oneshot::Receiver<Answer>, Stopped> {
         let (caller, answered) = oneshot::channel();
-        let waiting = QueuedUserEvent {
+        let queued = QueuedUserEvent {
             event,
             caller,
-            deadline: until,
+            admission,
         };
-        self.events.send(waiting).await.map_err(|_| Stopped)?;
-        self.wait_for_response(answered).await
+        self.events.send(queued).await.map_err(|_| Stopped)?;
+        Ok(answered)
     }
 
     /// Starts a query. Returns when the node has sent it.

@@ -91,7 +91,7 @@ use alarm::Alarm;
 use callers::{PendingCalls, QueryReplySender};
 use counters::NetworkStats;
 use datagrams::DatagramSocket;
-use handle::{QueuedUserEvent, Request, TOO_MANY_EVENTS};
+use handle::{QueuedUserEvent, Request};
 use interfaces::InterfaceWatcher;
 use key_events::KeySubscriber;
 use keyring::KeyManagement;
@@ -374,18 +374,15 @@ impl Driver {
             Wake::UserEvent(QueuedUserEvent {
                 event,
                 caller,
-                deadline: until,
+                admission,
             }) => {
                 // Requests use another channel. Handle them first, so that one that was sent before this
                 // event, such as a subscription, is not overtaken by it.
                 while let Ok(request) = self.requests.try_recv() {
                     self.handle_request(request);
                 }
-                if until.is_none_or(|until| Instant::now() < until) {
+                if admission.is_none_or(|admission| admission.send(()).is_ok()) {
                     self.submit_command(event, caller, None);
-                } else {
-                    // An error means that the caller has given up.
-                    let _ = caller.send(Answer::Failed(TOO_MANY_EVENTS.to_owned()));
                 }
             }
         }

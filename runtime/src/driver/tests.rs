@@ -360,7 +360,9 @@ async fn backpressure_delays_user_events_until_the_last_peer_leaves() {
     agent.send_user_event("first", b"").await;
     agent.send_user_event("second", b"").await;
     let limit = Duration::from_millis(50);
-    let Ok(Answer::Failed(reason)) = agent.handle.send_user_event_within(limit, event("late")).await else {
+    let Err(CommandError::Refused(reason)) =
+        agent.handle.submit_user_event_within(limit, event("late")).await
+    else {
         panic!("it was sent");
     };
     assert!(reason.contains("was not sent"), "{reason}");
@@ -372,21 +374,6 @@ async fn backpressure_delays_user_events_until_the_last_peer_leaves() {
     for name in ["first", "second", "third"] {
         assert_eq!(agent.next_user_event().await.0, name);
     }
-}
-
-/// On a busy host, the driver can notice the timeout before the caller does.
-#[tokio::test]
-async fn an_event_that_times_out_in_the_queue_is_not_reported_as_a_shutdown() {
-    let agent = start(setup(None)).await;
-    let event = Command::UserEvent {
-        name: "late".to_owned(),
-        payload: Vec::new(),
-        coalesce: false,
-    };
-
-    let answer = agent.handle.send_user_event(event, Some(Instant::now())).await;
-
-    assert_eq!(answer, Ok(Answer::Failed(TOO_MANY_EVENTS.to_owned())));
 }
 
 #[tokio::test]

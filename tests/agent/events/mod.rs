@@ -5,4 +5,5 @@ mod mixed_cluster;
 mod queries;
 mod queries_with_loss;
 mod reinstalls;
+mod slow_disk;
 mod slow_start;

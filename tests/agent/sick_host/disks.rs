@@ -156,7 +156,7 @@ fn a_frozen_disk_delays_no_drain_or_check_and_then_stores_the_last_drain() {
 
 #[test]
 #[ignore = "root"]
-fn an_event_before_the_join_gets_a_warning_if_the_disk_has_just_frozen() {
+fn an_event_before_the_join_fails_if_the_disk_has_just_frozen() {
     let device = Device::format();
     let absent_seed = Port::reserve();
     let agent = AgentBuilder::new(Kind::Fyrd, "a")
@@ -166,8 +166,11 @@ fn an_event_before_the_join_gets_a_warning_if_the_disk_has_just_frozen() {
 
     let _frozen = Frozen::new(&device);
     let sent = agent.cli(&["event", "deploy"]);
-    assert_eq!(sent.code, Some(0), "{sent:?}");
-    assert!(sent.stderr.contains("no working snapshot"), "{sent:?}");
+    assert_eq!(sent.code, Some(1), "{sent:?}");
+    assert!(
+        format!("{sent:?}").contains("neither stored nor sent"),
+        "{sent:?}"
+    );
 }
 
 #[test]

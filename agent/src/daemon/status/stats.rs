@@ -295,10 +295,6 @@ fn add_refused_traffic(out: &mut Groups, node: &NodeStatus, label: &str) {
 fn add_warnings(out: &mut Groups, node: &NodeStatus) {
     if node.events_awaiting_join > 0 {
         out.add_group_of(stats::WAITING_FOR_JOIN, node.events_awaiting_join);
-        out.add_some(
-            stats::EVENTS_UNSTORED.key,
-            node.has_unstored_state.then_some(true),
-        );
     }
     let doubts = node.trust.warnings(User::Owner);
     if !doubts.is_empty() {

@@ -109,7 +109,10 @@ impl<B: Backend> Client<B> {
     }
 
     pub(super) async fn run(mut self, left: Rc<Notify>) {
-        match self.serve_requests().await {
+        let served = self.serve_requests().await;
+        // An error means that the client is gone.
+        let _ = self.session.events.answer_all(&self.outbox).await;
+        match served {
             Ok(true) => {
                 self.wait_for_client_close().await;
                 left.notify_one();
@@ -139,10 +142,24 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// Sends buffered answers before the next read, because the client may wait for them before it sends more.
+    /// Sends answers until the next object has arrived, because the client may wait for them before it sends more.
     async fn flush_before_reading(&mut self) -> Result<(), Problem> {
-        if self.outbox.has_buffered() && !self.requests.has_next() {
+        let events = &mut self.session.events;
+        while !self.requests.has_next() {
+            events.answer_finished().await?;
             self.outbox.flush().await?;
+            if events.is_empty() {
+                break;
+            }
+            tokio::select! {
+                answer = events.next_answer() => answer.buffer().await?,
+                read = self.requests.read_more() => {
+                    // A client that has closed its sending side may still read.
+                    if !matches!(read, Ok(1..)) {
+                        events.answer_all(&self.outbox).await?;
+                    }
+                }
+            }
         }
         Ok(())
     }
@@ -243,6 +260,11 @@ impl<B: Backend> Client<B> {
             seq: self.header.seq,
         };
         let body = self.read_body(&command).await;
+        let has_left = self.session.backend.has_left();
+        // Answers keep the order of the requests.
+        if command != "event" || has_left {
+            self.session.events.answer_all(&self.outbox).await?;
+        }
 
         if !self.session.has_handshake() {
             if command != "handshake" {
@@ -282,7 +304,7 @@ impl<B: Backend> Client<B> {
             return Ok(Next::Continue);
         }
 
-        if self.session.backend.has_left() && !is_allowed_after_leave(&request) {
+        if has_left && !is_allowed_after_leave(&request) {
             deny(&reply, &request, LEFT_ERROR.to_owned()).await?;
             return Ok(Next::Continue);
         }

@@ -1,7 +1,8 @@
 //! The agent's side of the Serf RPC protocol.
 //!
 //! Each client has a task that reads a request, performs it through the [`Backend`], answers, and only then reads the
-//! next request. Subscriptions (events, log lines, answers to a query) have tasks of their own. An outbox writes header
+//! next request. Only consecutive `event` requests overlap, so that they share the flushes of the snapshot.
+//! Subscriptions (events, log lines, answers to a query) have tasks of their own. An outbox writes header
 //! and body together, so that messages never mix. Each subscription has a bounded queue. A slow client loses records,
 //! which are counted in the log, but delays no other client.
 //!
@@ -10,6 +11,7 @@
 
 mod auth_throttle;
 mod client;
+mod events;
 mod filter_throttle;
 mod groups;
 mod keys;
@@ -50,6 +52,7 @@ use fyrd_runtime::key_recovery::Recovered;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
 
+pub use events::EventOutcome;
 pub use groups::Groups;
 pub(crate) use keys::key_response;
 pub use monitor::LogTap;
@@ -117,8 +120,8 @@ pub trait Backend: Clone + 'static {
     async fn ping(&self, request: PingRequest) -> Result<Vec<PingResult>, Problem>;
     /// A node's network coordinate, if the agent knows it.
     async fn coordinate(&self, name: String) -> Option<WireCoordinate>;
-    /// Sends a user event.
-    async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> Result<(), Problem>;
+    /// Sends a user event. Returns once the node has accepted or refused it, so that later events cannot overtake it.
+    async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> EventOutcome;
     /// Subscribes to events. Up to `capacity` events wait for the subscriber.
     fn events(&self, capacity: usize) -> Subscription;
     /// Taps the log: the recent lines and all future lines, from the named level upwards. The case of `level`

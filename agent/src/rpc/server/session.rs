@@ -9,6 +9,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::auth_throttle::AuthThrottle;
+use super::events::UnansweredEvents;
 use super::filter_throttle::FilterThrottle;
 use super::members::{MemberFilter, MemberListCache, coordinate_response, members_response};
 use super::outbox::{RPC_WRITE_TIMEOUT, Reply, encode_body};
@@ -39,6 +40,7 @@ pub(super) enum Next {
 pub(super) struct Session<B> {
     pub backend: B,
     pub subscriptions: Subscriptions,
+    pub events: UnansweredEvents,
     /// The key rotation that this client has started. It ends with the connection.
     pub rotation: Option<Rotation>,
     has_handshake: bool,
@@ -110,6 +112,7 @@ impl<B: Backend> Session<B> {
         Session {
             backend,
             subscriptions,
+            events: UnansweredEvents::default(),
             rotation: None,
             has_handshake: false,
             granted: Permissions::None,
@@ -191,9 +194,8 @@ impl<B: Backend> Session<B> {
                 reply.answer(&coordinate_response(coordinate)).await?;
             }
             Request::Event(body) => {
-                let sending = backend.user_event(body.name, body.payload, body.coalesce);
-                let sent = reply.outbox.flush_if_slow(sending).await?;
-                reply.acknowledge_buffered(sent).await?;
+                let accepting = backend.user_event(body.name, body.payload, body.coalesce);
+                self.events.add(reply, accepting).await?;
             }
             Request::Stream(body) => {
                 let filters = &body.r#type;

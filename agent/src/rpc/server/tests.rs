@@ -177,13 +177,25 @@ impl Backend for FakeAgent {
         })
     }
 
-    async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> Result<(), Problem> {
+    async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> EventOutcome {
         self.record_call(format!("event {name} {} {coalesce}", payload.escape_ascii()));
-        match name.as_str() {
-            "large" => Err("user event exceeds configured limit of 512 bytes before encoding".into()),
-            "stuck" => std::future::pending().await,
-            _ => Ok(()),
+        if name == "stuck" {
+            std::future::pending::<()>().await;
         }
+        let calls = Rc::clone(&self.calls);
+        Box::pin(async move {
+            match name.as_str() {
+                "large" => Err("user event exceeds configured limit of 512 bytes before encoding".into()),
+                // This event is stored only together with a later one.
+                "unflushed" => {
+                    while !calls.borrow().iter().any(|call| call.starts_with("event flush ")) {
+                        tokio::time::sleep(Duration::from_millis(5)).await;
+                    }
+                    Ok(())
+                }
+                _ => Ok(()),
+            }
+        })
     }
 
     fn events(&self, capacity: usize) -> Subscription {

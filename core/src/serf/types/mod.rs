@@ -264,7 +264,9 @@ pub enum Command {
     },
     /// Replace this node's tags. The answer comes when the new tags have been broadcast.
     SetTags(Tags),
-    /// Send a user event.
+    /// Send a user event. A node with a store answers when the event is stored, or has been sent to a live member. After
+    /// 5 s with neither, the command fails, although the node may still send the event. A node answers at once if it has
+    /// no store, or if that has failed and the event does not wait for the join.
     UserEvent {
         /// The event's name.
         name: String,

@@ -226,21 +226,20 @@ fn an_event_is_refused_while_256_wait_and_none_is_lost() {
 }
 
 #[test]
-fn the_command_waits_for_a_working_disk_but_not_for_a_broken_one() {
+fn the_command_succeeds_only_when_the_disk_has_stored_the_event() {
     for (disk, wait) in [
-        (Disk::Slow(millis(100)), 100),
-        (Disk::Hangs, 250),
-        (Disk::Fails, 0),
+        (Disk::Slow(millis(100)), Some(100)),
+        (Disk::Slow(millis(400)), Some(400)),
+        (Disk::Hangs, None),
+        (Disk::Fails, None),
     ] {
         let (mut world, _, sender) = cluster_with_waiting_event();
         world.set_disk(sender, disk);
         let start = world.now();
         let command = world.command(sender, user_event("second", ""));
         world.run_for(secs(1));
-        assert_eq!(
-            world.host(sender).answers[&command],
-            (start + millis(wait), Answer::Done)
-        );
+        let expected = wait.map(|wait| (start + millis(wait), Answer::Done));
+        assert_eq!(world.host(sender).answers.get(&command), expected.as_ref());
     }
 }
 

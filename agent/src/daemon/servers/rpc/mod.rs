@@ -18,7 +18,7 @@ use crate::daemon::status::{member_reports, stats};
 use crate::daemon::{Agent, SHUTDOWN_ERROR, command_result, encryption};
 use crate::events::hub::Subscription;
 use crate::go;
-use crate::rpc::server::{Backend, Groups, Limits, LogTap, RespondError};
+use crate::rpc::server::{Backend, EventOutcome, Groups, Limits, LogTap, RespondError};
 use crate::rpc::types::{
     HandlerReport, HostsRequest, HostsResponse, MemberReport, PingRequest, PingResult, RotateRequest,
     RotateResponse, RotateWithoutResponse, SiteReport,
@@ -33,7 +33,7 @@ use fyrd_core::swim::measures::Tally;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_keys::Key;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{LocalKey, QueryReplies, Stopped};
+use fyrd_runtime::driver::{CommandError, LocalKey, QueryReplies, Stopped};
 use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::host_keys::recovery_token;
 use fyrd_runtime::key_recovery::{self, Recovered};
@@ -43,7 +43,7 @@ use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
 use host_keys::Purpose;
 
-/// How long a client's user event may wait to be sent. Python's serfclient times out after 3 s.
+/// How long a client's user event may wait for room in the gossip queue. Python's serfclient times out after 3 s.
 const USER_EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Backend for Agent {
@@ -179,7 +179,7 @@ impl Backend for Agent {
         self.0.driver.read(read).await.unwrap_or_default()
     }
 
-    async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> Result<(), Problem> {
+    async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> EventOutcome {
         debug!(target: "agent", "Requesting user event send: {name}. Coalesced: {coalesce}. Payload: \
                                  {}", QuotedPayload(&payload));
         let event = Command::UserEvent {
@@ -187,12 +187,18 @@ impl Backend for Agent {
             payload,
             coalesce,
         };
-        command_result(
-            self.0
-                .driver
-                .send_user_event_within(USER_EVENT_TIMEOUT, event)
-                .await,
-        )
+        let submitted = self
+            .0
+            .driver
+            .submit_user_event_within(USER_EVENT_TIMEOUT, event)
+            .await;
+        Box::pin(async move {
+            match submitted {
+                Ok(answer) => command_result(answer.await),
+                Err(CommandError::Refused(reason)) => Err(reason.into()),
+                Err(CommandError::Stopped(Stopped)) => Err(SHUTDOWN_ERROR.into()),
+            }
+        })
     }
 
     fn events(&self, capacity: usize) -> Subscription {

@@ -41,6 +41,36 @@ async fn buffered_answers_are_flushed_before_slow_requests_and_reads() {
 }
 
 #[tokio::test(flavor = "local")]
+async fn later_events_are_accepted_while_one_waits_for_the_disk_and_answers_keep_their_order() {
+    with_server(None, async |server: Server| {
+        let mut client = connect_and_handshake(server.addr).await;
+        let sent = [event(1, "deploy"), event(2, "unflushed"), event(3, "deploy")].concat();
+        exchange(&mut client, &sent, &response("", 1, b"")).await;
+
+        let sent = [event(4, "flush"), request("members", 5, b"")].concat();
+        let mut expected = [2, 3, 4].map(|seq| response("", seq, b"")).concat();
+        expected.extend(response("", 5, &hex(&format!("81 {MEMBERS_HEX}"))));
+        exchange(&mut client, &sent, &expected).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn a_client_that_has_closed_its_sending_side_gets_the_answers_to_its_events() {
+    with_server(None, async |server: Server| {
+        let mut client = connect_and_handshake(server.addr).await;
+        client.write_all(&event(1, "unflushed")).await.unwrap();
+        client.shutdown().await.unwrap();
+
+        let mut other = connect_and_handshake(server.addr).await;
+        exchange(&mut other, &event(1, "flush"), &response("", 1, b"")).await;
+        exchange(&mut client, b"", &response("", 1, b"")).await;
+        expect_closed(&mut client).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "local")]
 async fn malformed_requests_close_the_connection() {
     with_server(None, async |server: Server| {
         let mut stream = connect_and_handshake(server.addr).await;
