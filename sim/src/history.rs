@@ -71,6 +71,17 @@ pub(crate) struct Request {
     pub exchange: ExchangeId,
 }
 
+impl History {
+    /// The start of a push/pull of this host, or of an earlier one that it still waits for.
+    fn oldest_request(&self, host: HostId, dialled_at: Time) -> Time {
+        let own = self
+            .requests
+            .iter()
+            .filter(|(request, _)| request.dialler == host);
+        own.map(|(_, at)| *at).fold(dialled_at, Time::min)
+    }
+}
+
 impl World {
     /// Starts the log that [`SinceJoin`](crate::check::SinceJoin) reads. Call this before hosts are added.
     pub fn keep_history(&mut self) {
@@ -86,6 +97,9 @@ impl World {
 impl Net {
     pub(crate) fn note_step(&mut self, host: HostId, step: Step) {
         if let Some(history) = &mut self.history {
+            if matches!(step, Step::Stopped) {
+                history.requests.retain(|request, _| request.dialler != host);
+            }
             let at = self.now;
             history.entries.push(Entry { at, host, step });
         }
@@ -105,6 +119,7 @@ impl Net {
             && let Some(&dialled_at) = history.requests.get(&request)
         {
             let peer = request.dialler;
+            let dialled_at = history.oldest_request(responder, dialled_at);
             self.note_step(responder, Step::PushPull { peer, dialled_at });
         }
     }
@@ -115,6 +130,7 @@ impl Net {
             && let Some(dialled_at) = history.requests.remove(&request)
             && let Some(peer) = responder
         {
+            let dialled_at = history.oldest_request(request.dialler, dialled_at);
             self.note_step(request.dialler, Step::PushPull { peer, dialled_at });
         }
     }

@@ -579,7 +579,7 @@ impl Host {
             Effect::QueryUpdate(update) => self.updates.push((net.now, update)),
             Effect::Answer { id, answer } => {
                 #[cfg(feature = "campaign")]
-                self.note_answer(id, &answer);
+                self.note_answer(self.clock(net), id, &answer);
                 let earlier = self.answers.insert(id, (net.now, answer));
                 assert!(earlier.is_none(), "{id:?} was answered twice");
             }

@@ -251,6 +251,7 @@ impl Walk {
     fn pause(&mut self) {
         if self.hosts_where(Walk::is_up).is_empty() {
             let millis = *DOWNTIMES_MS.choose(&mut self.rng).expect("a downtime");
+            self.watch.look(&mut self.world);
             self.world.run_for(Duration::from_millis(millis));
         } else {
             let millis = *PAUSES_MS.choose(&mut self.rng).expect("a pause");

@@ -6,7 +6,7 @@ use super::lasting::ConditionTimer;
 use super::{Checker, WorldView};
 use crate::HostId;
 use crate::host::sent::{Anomaly, JOIN_WAIT, Key, Sent};
-use fyrd_core::serf::{Answer, Event};
+use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
 
 /// The number of recent Lamport times whose events members offer in a push/pull.
@@ -24,7 +24,8 @@ pub(super) const RETAINED_LTIMES: u64 = 512;
 pub struct ExactlyOnce {
     /// All events in the order in which they were sent.
     events: Vec<Sent>,
-    numbers: BTreeMap<Key, usize>,
+    /// The places in `events` of the equal events with each key.
+    numbers: BTreeMap<Key, Vec<usize>>,
     /// When each new highest Lamport time was first used, by that Lamport time.
     newest: BTreeMap<u64, Time>,
     hosts: BTreeMap<HostId, Receiver>,
@@ -50,8 +51,6 @@ struct Receiver {
     delivered: BTreeMap<usize, usize>,
     /// The beginning of the host's membership.
     joined: Option<Time>,
-    /// The number of the operator's joins that have ended.
-    joins: usize,
 }
 
 /// Returns the time from which a host must receive all events, or `None` if it has not joined yet.
@@ -105,26 +104,15 @@ impl ExactlyOnce {
 
         new.sort_by_key(|event| event.at);
         for event in new {
-            let (ltime, name, _) = &event.key;
-            let sender = view.name(event.sender);
+            let ltime = event.key.0;
             if self.newest.range(ltime..).next().is_none() {
-                self.newest.insert(*ltime, event.at);
+                self.newest.insert(ltime, event.at);
             }
-            if !self.numbers.contains_key(&event.key) {
-                self.numbers.insert(event.key.clone(), self.events.len());
-                self.events.push(event.clone());
-                if !event.is_handled {
-                    report.push(format!(
-                        "{sender} has not handled its own event '{name}' ({ltime})"
-                    ));
-                }
-            } else if event.is_sent_before_join || !(event.is_handled || event.coalesce) {
-                report.push(format!(
-                    "event '{name}' ({ltime}) of {sender} has merged with an earlier one"
-                ));
-            } else {
-                view.count_exemption("merged: equal to a concurrent event");
-            }
+            self.numbers
+                .entry(event.key.clone())
+                .or_default()
+                .push(self.events.len());
+            self.events.push(event.clone());
         }
     }
 
@@ -141,12 +129,24 @@ impl ExactlyOnce {
 
         for (index, (_, event)) in host.events.iter().enumerate().skip(receiver.events_read) {
             let Event::User {
-                ltime, name, payload, ..
+                ltime,
+                name,
+                payload,
+                origin,
+                ..
             } = &**event
             else {
                 continue;
             };
-            let Some(&number) = self.numbers.get(&(*ltime, name.clone(), payload.clone())) else {
+            let equal = self.numbers.get(&(*ltime, name.clone(), payload.clone()));
+            let is_from_sender = |number: &&usize| {
+                let sender = view.name(self.events[**number].sender);
+                origin.sender.as_deref().is_none_or(|name| name == sender)
+            };
+            // A delivery without a sender stands for any of the equal events.
+            let candidates = equal.into_iter().flatten().filter(is_from_sender);
+            let Some(&number) = candidates.min_by_key(|number| receiver.delivered.contains_key(number))
+            else {
                 report.push(format!(
                     "{} heard of event '{name}' ({ltime}), which nobody sent",
                     host.name()
@@ -159,12 +159,6 @@ impl ExactlyOnce {
         }
         receiver.events_read = host.events.len();
 
-        // `fyrd join` skips older events, even on a host whose peers have all left.
-        let is_join = |(_, answer): &&(Time, Answer)| matches!(answer, Answer::Joined { .. });
-        let joins = host.answers.values().filter(is_join).count();
-        if std::mem::replace(&mut receiver.joins, joins) != joins && !host.config.replay {
-            receiver.joined = None;
-        }
         if host.keys.is_outdated {
             self.keys_outdated_at = view.now;
         }
@@ -172,14 +166,8 @@ impl ExactlyOnce {
         receiver.joined = receiver.joined.or_else(|| joined(view, id));
     }
 
-    /// The documented reason why a host that has `joined` at this time may miss an event.
-    fn exemption(
-        &self,
-        view: &WorldView<'_>,
-        number: usize,
-        id: HostId,
-        joined: Time,
-    ) -> Option<&'static str> {
+    /// The documented reason why a host may miss an event.
+    fn exemption(&self, view: &WorldView<'_>, number: usize, id: HostId) -> Option<&'static str> {
         let event = &self.events[number];
         let world = view.world;
         let ltime = event.key.0;
@@ -187,19 +175,21 @@ impl ExactlyOnce {
             let index = host.delivered.get(&number);
             index.is_some_and(|index| *index >= host.read_before || self.keys_outdated_at < event.at)
         };
-        // A founding member tells the cluster's first events from older ones by their age, which a jump of a peer's
-        // clock distorts.
-        let has_jumped = world.hosts().any(|id| !world.host(id).clock_ahead.is_zero());
-        let lacks_first = joined < self.events[0].at && !self.hosts[&id].delivered.contains_key(&0);
+        let has_serf = world
+            .hosts()
+            .any(|id| world.host(id).config.profile.behaves_as_serf());
+        let is_delivered = |number: &usize| self.hosts[&id].delivered.contains_key(number);
 
-        if !view.active_hosts().any(|id| offers(&self.hosts[&id])) {
+        if event.sender != id && !view.active_hosts().any(|id| offers(&self.hosts[&id])) {
             Some("missed: no running host offers it")
+        } else if has_serf && self.numbers[&event.key].iter().any(is_delivered) {
+            Some("merged: Serf cannot tell equal events apart")
         } else if event.is_sent_before_join {
             None
         } else if self.newest.range(ltime + RETAINED_LTIMES..).next().is_some() {
             Some("missed: no longer among the last 512")
         } else {
-            (has_jumped && lacks_first).then_some("missed: a clock jump misled a founder")
+            None
         }
     }
 }
@@ -230,11 +220,12 @@ impl Checker for ExactlyOnce {
                 } else {
                     event.at
                 };
-                if joined >= owed_until {
+                let is_own = event.sender == id && event.at >= view.host_state(id).born;
+                if joined >= owed_until && !is_own {
                     continue;
                 }
                 if !is_delivered {
-                    if let Some(reason) = self.exemption(view, number, id, joined) {
+                    if let Some(reason) = self.exemption(view, number, id) {
                         if self.excused.insert((number, id, reason)) {
                             view.count_exemption(reason);
                         }

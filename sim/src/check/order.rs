@@ -97,13 +97,20 @@ impl InOrder {
         new.sort_by_key(|(at, ..)| *at);
         let delivery = |(at, id, event): (Time, HostId, &std::sync::Arc<Event>)| {
             let Event::User {
-                ltime, name, payload, ..
+                ltime,
+                name,
+                payload,
+                origin,
+                ..
             } = &**event
             else {
                 return None;
             };
             let origins = self.origins.get(&(*ltime, name.clone(), payload.clone()))?;
-            let origin = *origins.iter().min_by_key(|origin| origin.sender != id)?;
+            let is_sender = |known: &Origin| origin.sender.as_deref() == Some(view.name(known.sender));
+            let origin = *origins
+                .iter()
+                .max_by_key(|known| (is_sender(known), known.sender == id))?;
             let delivery = Delivery {
                 ltime: *ltime,
                 at,
@@ -163,7 +170,7 @@ impl InOrder {
     /// Returns true if Lamport times cannot show the host that it lacks an event at `ltime`: another event has the same
     /// time, or the host had sent a later one before it was `born` again.
     fn is_gap_hidden(&self, id: HostId, born: Time, ltime: u64) -> bool {
-        let is_shared = self.origins.keys().filter(|key| key.0 == ltime).count() > 1;
+        let is_shared = self.origins_from(ltime).count() - self.origins_from(ltime + 1).count() > 1;
         let mut later = self.origins_from(ltime + 1);
         is_shared || later.any(|origin| origin.sender == id && origin.sent < born)
     }
@@ -396,7 +403,7 @@ mod tests {
                 ltime,
                 place: restored.iter().filter(|event| event.ltime == ltime).count() as u32,
                 name: name.as_str().into(),
-                payload: Vec::new().into(),
+                ..SeenEvent::default()
             });
             checker
                 .origins

@@ -9,7 +9,7 @@ use crate::net::Net;
 use crate::{Disk, HostId};
 use fyrd_core::node::memory::{EarlyEvent, SeenEvent};
 use fyrd_core::node::{CommandId, Node};
-use fyrd_core::serf::{Answer, Command, Event, MemberStatus, NodeConfig};
+use fyrd_core::serf::{Answer, Command, Event, MemberStatus, NodeConfig, Origin};
 use fyrd_core::time::Time;
 
 /// The longest time for which an event waits for the join before its sender handles it (docs/events.md#events-at-boot).
@@ -22,11 +22,8 @@ pub(crate) type Key = (u64, String, Vec<u8>);
 #[derive(Clone, Debug)]
 pub(crate) struct Sent {
     pub key: Key,
-    pub coalesce: bool,
     pub sender: HostId,
     pub at: Time,
-    /// True if the sender's listeners got the event at that time, or while it waited for the join.
-    pub is_handled: bool,
     /// True if the sender should have waited for its join.
     pub is_sent_before_join: bool,
     /// True if the event has waited for the join, and nothing has forced its sender to handle it before those it missed.
@@ -54,7 +51,6 @@ struct Unsent {
     accepted: Time,
     name: String,
     payload: Vec<u8>,
-    coalesce: bool,
     /// True if the sender's listeners have had the event.
     is_handled: bool,
     /// True if the sender's snapshot must have the event.
@@ -84,8 +80,6 @@ pub(crate) struct Log {
     unsent: VecDeque<Unsent>,
     /// The times and names of the events that the host has handled before they had a Lamport time.
     unstamped_deliveries: Vec<(Time, String)>,
-    /// The number of waiting events that the node had dropped at the last input.
-    dropped: usize,
     /// True if the disk may have lagged behind the node at the last crash.
     was_disk_behind: bool,
     /// True from a leave or a clean stop until the next start.
@@ -97,18 +91,12 @@ pub(crate) struct Log {
 impl Log {
     pub(crate) fn note_command(&mut self, now: Time, id: CommandId, command: &Command) {
         self.is_stopping |= matches!(command, Command::Leave);
-        if let Command::UserEvent {
-            name,
-            payload,
-            coalesce,
-        } = command
-        {
+        if let Command::UserEvent { name, payload, .. } = command {
             self.unsent.push_back(Unsent {
                 command: Some(id),
                 accepted: now,
                 name: name.clone(),
                 payload: payload.clone(),
-                coalesce: *coalesce,
                 is_handled: false,
                 is_stored: false,
             });
@@ -161,7 +149,6 @@ impl Log {
                 accepted: now,
                 name: event.name.clone(),
                 payload: event.payload.clone(),
-                coalesce: event.coalesce,
                 is_handled: event.is_handled,
                 is_stored: true,
             });
@@ -174,7 +161,6 @@ impl Log {
                 Anomaly::Excused("lost: the sender crashed before its join, without a working snapshot")
             });
         }
-        self.dropped = 0;
         self.is_stopping = false;
         self.last_alone_at = Some(now);
     }
@@ -193,7 +179,7 @@ impl Host {
     }
 
     /// Logs that a command for an event has succeeded or failed.
-    pub(super) fn note_answer(&mut self, id: CommandId, answer: &Answer) {
+    pub(super) fn note_answer(&mut self, now: Time, id: CommandId, answer: &Answer) {
         let Some(place) = self
             .sent
             .unsent
@@ -202,11 +188,13 @@ impl Host {
         else {
             return;
         };
-        if matches!(answer, Answer::Failed(_)) {
+        let has_failed = matches!(answer, Answer::Failed(_));
+        // The node keeps an event whose command has timed out.
+        if has_failed && self.sent.unsent[place].accepted == now {
             self.sent.unsent.remove(place);
             return;
         }
-        let is_stored = self.node().is_some_and(Node::vouches);
+        let is_stored = !has_failed && self.node().is_some_and(Node::vouches);
         let event = &mut self.sent.unsent[place];
         event.command = None;
         event.is_stored = is_stored;
@@ -261,7 +249,6 @@ impl Host {
         let stats = node.stats();
         let now = self.clock(net);
         let waiting = node.events_awaiting_join_count();
-        let dropped = 0;
         let expects_peers = (self.has_seeds && !node.is_seed()) || !self.snapshot_peers.is_empty();
         let should_wait = expects_peers
             && !stats.has_merged
@@ -285,17 +272,9 @@ impl Host {
                 .is_some_and(|at| now.since(at) < gap_timeout);
         let waits_for_gaps = expects_peers && has_new_peer && !self.sent.is_stopping;
 
-        for _ in std::mem::replace(&mut self.sent.dropped, dropped)..dropped {
-            let event = self.sent.unsent.pop_front().expect("a dropped event has waited");
-            let bug = format!("has dropped event '{}'", event.name);
-            self.sent.anomalies.push(Anomaly::Bug(bug));
-        }
-
         let count = self.sent.unsent.len() - waiting;
         let first_ltime = stats.event_time.saturating_sub(count as u64);
         for (ltime, event) in (first_ltime..).zip(self.sent.unsent.drain(..count)) {
-            // An event that has waited for the join may have lost its coalescing flag.
-            let is_this = |other: &Event| matches!(other, Event::User { ltime: at, name, payload, .. } if *at == ltime && event.is(name, payload));
             if event.is_handled {
                 // Checkers know an event by its Lamport time, so the earlier delivery counts from now on.
                 let delivery = Event::User {
@@ -303,7 +282,10 @@ impl Host {
                     name: event.name.clone(),
                     payload: event.payload.clone(),
                     coalesce: false,
-                    origin: Default::default(),
+                    origin: Origin {
+                        sender: Some(self.config.name.as_str().into()),
+                        ..Origin::default()
+                    },
                 };
                 let is_later = |other: &Event| matches!(other, Event::User { ltime: at, .. } if *at > ltime);
                 let current = self.events.iter().rev().take_while(|(at, _)| *at == net.now);
@@ -312,14 +294,10 @@ impl Host {
                 self.events
                     .insert(place.unwrap_or(self.events.len()), (net.now, Arc::new(delivery)));
             }
-            let mut delivered = self.events.iter().rev().take_while(|(at, _)| *at == net.now);
-            let is_handled = delivered.any(|(_, other)| is_this(other));
             self.sent.events.push(Sent {
                 key: (ltime, event.name, event.payload),
-                coalesce: event.coalesce,
                 sender: self.id,
                 at: net.now,
-                is_handled,
                 is_sent_before_join: should_wait && now.since(event.accepted) < JOIN_WAIT,
                 must_follow_missed_events: waits_for_gaps && event.accepted < now && !event.is_handled,
             });

@@ -211,9 +211,10 @@ impl EarlyEvents {
         }
     }
 
-    /// Drops the restored events, and returns their number.
-    pub fn forget_earlier_runs(&mut self, cx: &mut Context) -> usize {
-        let count = self.queue.iter().filter(|queued| queued.is_restored).count();
+    /// Drops the restored events that were stamped up to this cluster time, and returns their number.
+    pub fn forget_events_before(&mut self, cx: &mut Context, time: u64) -> usize {
+        let is_old = |queued: &&QueuedEvent| queued.is_restored && queued.event.stamp <= time;
+        let count = self.queue.iter().take_while(is_old).count();
         for queued in self.queue.drain(..count) {
             cx.emit_record(|| Record::ForgetEarlyEvent(queued.event.number));
         }

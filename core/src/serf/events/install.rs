@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::cluster_time::{ClusterClock, millis};
 use crate::serf::context::Context;
-use crate::serf::memory::{InstallRecord, PersistedState, Record, SeenEvent};
+use crate::serf::memory::{FirstDoubt, InstallRecord, PersistedState, Record, SeenEvent};
 use crate::serf::types::Origin;
 use crate::swim::delegate::{JoinId, JoinRequests};
 use crate::time::Time;
@@ -236,6 +236,7 @@ impl Install {
         }
         self.state.seeds_hash = self.seeds_hash;
         self.state.is_in_doubt = false;
+        self.state.first_doubt = None;
         if self.state != before {
             self.record(cx);
         }
@@ -267,6 +268,21 @@ impl Install {
             self.state.last_contact = stamp;
             self.state.seeds_hash = self.seeds_hash;
         }
+    }
+
+    /// Notes whether this run starts in doubt. Returns the cluster time from which its own events are meant for the present
+    /// seeds: that of this start, or of an earlier one in the same doubt.
+    pub fn note_start(&mut self, now: Time, is_in_doubt: bool) -> u64 {
+        let this_start = FirstDoubt {
+            time: self.clock.read(now),
+            seeds_hash: self.seeds_hash,
+        };
+        let earlier = self.state.first_doubt.take();
+        if !is_in_doubt {
+            return this_start.time;
+        }
+        let earlier = earlier.filter(|earlier| earlier.seeds_hash == self.seeds_hash);
+        self.state.first_doubt.insert(earlier.unwrap_or(this_start)).time
     }
 
     /// Makes the next run doubt too. It would take the present peers for those that it has always had.

@@ -93,8 +93,8 @@ pub(super) struct UserEvents {
 impl UserEvents {
     /// Restores the event clock and the recent events of the last run.
     pub fn new(cx: &mut Context, persisted: &PersistedState, startup: &Startup) -> UserEvents {
-        let install = Install::new(cx, persisted, startup);
-        let moves = Moves::new(cx, &install, persisted, startup);
+        let mut install = Install::new(cx, persisted, startup);
+        let moves = Moves::new(cx, &mut install, persisted, startup);
         let last_write = install.last_write();
 
         let mut cache = EventCache::restore(cx, persisted, last_write, startup.has_other_key);

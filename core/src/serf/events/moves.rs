@@ -28,6 +28,8 @@ pub(in crate::serf) enum Verdict {
 pub(super) struct Moves {
     pub is_in_doubt: bool,
     pub has_other_key: bool,
+    /// The cluster time of the move, if there was one. Only the events that the node has accepted since then survive it.
+    moved_at: u64,
     /// The members of the last run, until this run has met a peer.
     former_members: BTreeSet<Arc<str>>,
     /// The first peer, if it has not resolved the doubt, and the thresholds that it would give to a new install.
@@ -37,13 +39,15 @@ pub(super) struct Moves {
 }
 
 impl Moves {
-    pub fn new(cx: &Context, install: &Install, persisted: &PersistedState, startup: &Startup) -> Moves {
+    pub fn new(cx: &Context, install: &mut Install, persisted: &PersistedState, startup: &Startup) -> Moves {
         let is_retired = cx.config.left && !(startup.was_stopped && cx.config.rejoin_after_leave);
         let members = persisted.members.iter().map(|member| &member.facts.name);
         let members = members.chain(&startup.former_members);
+        let is_in_doubt =
+            install.has_cluster() && (is_retired || startup.has_other_key || install.may_have_moved());
         Moves {
-            is_in_doubt: install.has_cluster()
-                && (is_retired || startup.has_other_key || install.may_have_moved()),
+            is_in_doubt,
+            moved_at: install.note_start(cx.now, is_in_doubt),
             has_other_key: startup.has_other_key,
             former_members: members.filter(|name| !cx.is_me(name)).cloned().collect(),
             stranger: None,
@@ -136,13 +140,13 @@ impl UserEvents {
 
     fn become_new_install(&mut self, cx: &mut Context) {
         self.install.forget_cluster();
-        let stored = self.cache.forget_earlier_runs(cx);
-        let waiting = self.early.forget_earlier_runs(cx);
+        let stored = self.cache.forget_events_before(cx, self.moves.moved_at);
+        let waiting = self.early.forget_events_before(cx, self.moves.moved_at);
         self.ordering.begin_new_install(&self.cache);
         warn!(
             target: "serf",
             "This host is in another cluster than in its last run, and joins it as a new member: dropping the former \
-             members, and the user events of earlier runs ({stored} stored, {waiting} not yet sent)"
+             members, and the user events from before the move ({stored} stored, {waiting} not yet sent)"
         );
     }
 

@@ -108,8 +108,6 @@ pub(super) struct EventCache {
     /// The events that cannot be duplicates of those that the cache has forgotten: they have a later Lamport time, or were
     /// stamped afterwards.
     pub forgotten: EventFilter,
-    /// The event clock at the start. Events from this Lamport time on belong to this run.
-    start_ltime: u64,
     /// The Lamport times of events whose names are not UTF-8. They are neither stored nor part of the digest.
     non_utf8_ltimes: BTreeSet<u64>,
     /// Events before this Lamport time have had a minute or two to reach all members.
@@ -142,7 +140,6 @@ impl EventCache {
             bytes: 0,
             compacted: VecDeque::new(),
             forgotten: EventFilter::default(),
-            start_ltime: 0,
             non_utf8_ltimes: BTreeSet::new(),
             propagated_before: marks.event,
             clock_at_compaction_timer: None,
@@ -154,7 +151,6 @@ impl EventCache {
         for event in &seen {
             events.clock.witness(event.ltime);
         }
-        events.start_ltime = events.clock.time();
         events.forgotten = EventFilter {
             floor: marks.event_floor.max(events.ring_start()),
             since: last_write,
@@ -213,15 +209,23 @@ impl EventCache {
         }
     }
 
-    /// Drops the restored events, and returns their number. Call this only if no peer's event has arrived in this run.
-    pub fn forget_earlier_runs(&mut self, cx: &mut Context) -> usize {
-        let of_this_run = self.recent.split_off(&(self.start_ltime, 0));
-        let restored = std::mem::replace(&mut self.recent, of_this_run);
-        for CachedEvent { event, .. } in restored.values() {
+    /// Drops all events but this node's own that were stamped after this cluster time. Returns the number of dropped ones.
+    pub fn forget_events_before(&mut self, cx: &mut Context, time: u64) -> usize {
+        let is_new = |event: &SeenEvent| event.is_own() && event.stamp > time;
+        // The node has received nothing since, so its new events have the last Lamport times.
+        let first_new = self.events_since(0).find(|event| is_new(event));
+        let first_new = first_new.map_or(u64::MAX, |event| event.ltime);
+        let kept = self.recent.split_off(&(first_new, 0));
+
+        let dropped = std::mem::replace(&mut self.recent, kept);
+        for CachedEvent { event, .. } in dropped.values() {
             self.bytes -= event_size(event);
             cx.emit_record(|| Record::ForgetEvents(event.ltime));
         }
-        restored.len()
+        if let Some(mut first) = self.recent.first_entry() {
+            first.get_mut().previous = None;
+        }
+        dropped.len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -236,7 +240,7 @@ impl EventCache {
     /// A reference to the last cached event that this node has sent.
     pub fn last_own_event(&self) -> Option<Previous> {
         let mut events = self.recent.values().map(|cached| &cached.event);
-        let own = events.rfind(|event| matches!(event.role, EventRole::Sent | EventRole::SentUnhandled))?;
+        let own = events.rfind(|event| event.is_own())?;
         Some(Previous::naming(own.ltime, &own.name, &own.payload))
     }
 

@@ -95,6 +95,17 @@ pub struct InstallRecord {
     pub seeds_hash: u64,
     /// True if the node has met a peer, and has yet to decide whether that is in its cluster.
     pub is_in_doubt: bool,
+    /// The first of the starts in doubt that had the present seeds. The events since then are meant for their cluster.
+    pub first_doubt: Option<FirstDoubt>,
+}
+
+/// A start at which a node may have been moved to another cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FirstDoubt {
+    /// The cluster time of the start.
+    pub time: u64,
+    /// A hash of its seeds.
+    pub seeds_hash: u64,
 }
 
 impl InstallRecord {
@@ -177,6 +188,10 @@ pub struct SeenEvent {
 }
 
 impl SeenEvent {
+    pub(crate) fn is_own(&self) -> bool {
+        matches!(self.role, EventRole::Sent | EventRole::SentUnhandled)
+    }
+
     /// The stamp, unless it is a guess.
     pub(crate) fn senders_stamp(&self) -> Option<u64> {
         self.sender.is_some().then_some(self.stamp)

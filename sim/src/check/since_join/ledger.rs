@@ -70,7 +70,7 @@ pub(super) struct Install {
 #[derive(Debug)]
 pub(super) struct Join {
     pub at: Time,
-    /// The earliest time that the host may take for its join. It cannot tell which half of a push/pull was slow.
+    /// The earliest time that the host may take for its join. It cannot tell when a request has reached its target.
     pub earliest: Time,
     pub known_to_peer: BTreeSet<Fact>,
 }
@@ -290,7 +290,7 @@ impl Ledger {
             install.known_at_floor.clone_from(&install.known);
             install.join = Some(Join {
                 at,
-                earliest: dialled_at - at.since(dialled_at),
+                earliest: dialled_at,
                 known_to_peer: peer.known.clone(),
             });
         }
