@@ -355,10 +355,6 @@ impl Host {
     }
 
     fn queue_events_until_joined(&mut self, net: &Net) {
-        #[cfg(feature = "campaign")]
-        if self.faults.has(fault::Fault::SendBeforeJoin(self.id)) {
-            return;
-        }
         let has_seeds = self.has_seeds;
         self.call(net, |endpoint, _| endpoint.queue_events_until_joined(has_seeds));
     }

@@ -2,7 +2,7 @@
 //! write one, so after a downgrade the snapshot counts as theirs again.
 //!
 //! All fields are u64: the event floor of the clocks, flags, time, Unix time of the record in nanoseconds, since, floor, last
-//! contact, seeds hash, four founding times, and the time and seeds hash of the first doubt, or zeros.
+//! contact, seeds hash, four founding times, and the time, seeds hash and since of the first doubt, or zeros.
 
 use super::codec::is_plausible_ltime;
 use super::cursor::Cursor;
@@ -32,11 +32,9 @@ pub(super) fn encode(install: &InstallRecord, event_floor: u64) -> Vec<u64> {
         install.seeds_hash,
     ];
     numbers.extend(install.founded.times().chain([0; FOUNDED_MAX]).take(FOUNDED_MAX));
-    numbers.extend(
-        install
-            .first_doubt
-            .map_or([0, 0], |doubt| [doubt.time, doubt.seeds_hash]),
-    );
+    numbers.extend(install.first_doubt.map_or([0; 3], |doubt| {
+        [doubt.time, doubt.seeds_hash, doubt.since.unwrap_or(0)]
+    }));
     numbers
 }
 
@@ -57,9 +55,13 @@ pub(super) fn decode(fields: &mut Cursor<'_>) -> Option<(InstallRecord, u64)> {
         last_contact: clock(fields)?,
         seeds_hash: fields.u64()?,
         founded: (0..FOUNDED_MAX).map(|_| fields.u64()).collect::<Option<_>>()?,
-        first_doubt: match (clock(fields)?, fields.u64()?) {
-            (0, _) => None,
-            (time, seeds_hash) => Some(FirstDoubt { time, seeds_hash }),
+        first_doubt: match (clock(fields)?, fields.u64()?, clock(fields)?) {
+            (0, ..) => None,
+            (time, seeds_hash, since) => Some(FirstDoubt {
+                time,
+                seeds_hash,
+                since: (since != 0).then_some(since),
+            }),
         },
         trusts_floor: flags & TRUSTS_FLOOR != 0,
         keeps_all_events: flags & KEEPS_ALL_EVENTS != 0,
@@ -88,6 +90,7 @@ mod tests {
             first_doubt: Some(FirstDoubt {
                 time: 11,
                 seeds_hash: 12,
+                since: Some(13),
             }),
         };
         let mut checkpoint = Checkpoint {
@@ -101,7 +104,7 @@ mod tests {
     #[test]
     fn the_encoding_is_stable_and_round_trips() {
         let checkpoint = checkpoint();
-        let expected = [2, 13, 3, 4, 5, 6, 7, u64::MAX, 9, 10, 0, 0, 11, 12];
+        let expected = [2, 13, 3, 4, 5, 6, 7, u64::MAX, 9, 10, 0, 0, 11, 12, 13];
         assert_eq!(encode(&checkpoint.install.unwrap(), 2), expected);
         assert_eq!(
             decode_checkpoint(&encode_checkpoint(&checkpoint)),
@@ -113,7 +116,7 @@ mod tests {
     #[test]
     fn an_older_release_reads_the_floor_of_the_join_as_its_event_floor() {
         let value = encode_checkpoint(&checkpoint());
-        let older = decode_checkpoint(&value[..value.len() - 14 * 8]).unwrap();
+        let older = decode_checkpoint(&value[..value.len() - 15 * 8]).unwrap();
         assert_eq!((older.install, older.marks.event_floor), (None, 6));
     }
 }

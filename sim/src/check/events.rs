@@ -184,8 +184,6 @@ impl ExactlyOnce {
             Some("missed: no running host offers it")
         } else if has_serf && self.numbers[&event.key].iter().any(is_delivered) {
             Some("merged: Serf cannot tell equal events apart")
-        } else if event.is_sent_before_join {
-            None
         } else if self.newest.range(ltime + RETAINED_LTIMES..).next().is_some() {
             Some("missed: no longer among the last 512")
         } else {
@@ -215,13 +213,8 @@ impl Checker for ExactlyOnce {
             let mut delivered = host.delivered.keys().peekable();
             for (number, event) in self.events.iter().enumerate() {
                 let is_delivered = delivered.next_if_eq(&&number).is_some();
-                let owed_until = if event.is_sent_before_join {
-                    event.at + JOIN_WAIT
-                } else {
-                    event.at
-                };
                 let is_own = event.sender == id && event.at >= view.host_state(id).born;
-                if joined >= owed_until && !is_own {
+                if joined >= event.at && !is_own {
                     continue;
                 }
                 if !is_delivered {

@@ -412,7 +412,6 @@ mod tests {
 
         let mut start = Start {
             at: time(10),
-            local_time: Time::ZERO,
             restored,
             event_floor: 5,
         };

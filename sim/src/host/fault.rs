@@ -82,8 +82,6 @@ pub enum Fault {
     MissAddresses(HostId),
     /// The node is told that the host's address was replaced by one that it does not have.
     InventAddress(HostId),
-    /// From its next start on, the host stamps its events at once, even before it has joined.
-    SendBeforeJoin(HostId),
     /// A rotation that the host leads does not wait for members that have just left.
     SkipRejoinWait(HostId),
 }
@@ -94,7 +92,6 @@ impl Fault {
         match self {
             Fault::SwallowEvent(id)
             | Fault::RepeatEvent(id)
-            | Fault::SendBeforeJoin(id)
             | Fault::DelayEvent(id)
             | Fault::MissAddresses(id)
             | Fault::InventAddress(id)

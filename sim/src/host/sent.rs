@@ -9,7 +9,7 @@ use crate::net::Net;
 use crate::{Disk, HostId};
 use fyrd_core::node::memory::{EarlyEvent, SeenEvent};
 use fyrd_core::node::{CommandId, Node};
-use fyrd_core::serf::{Answer, Command, Event, MemberStatus, NodeConfig, Origin};
+use fyrd_core::serf::{Answer, Command, Event, NodeConfig, Origin};
 use fyrd_core::time::Time;
 
 /// The longest time for which an event waits for the join before its sender handles it (docs/events.md#events-at-boot).
@@ -24,8 +24,6 @@ pub(crate) struct Sent {
     pub key: Key,
     pub sender: HostId,
     pub at: Time,
-    /// True if the sender should have waited for its join.
-    pub is_sent_before_join: bool,
     /// True if the event has waited for the join, and nothing has forced its sender to handle it before those it missed.
     pub must_follow_missed_events: bool,
 }
@@ -34,8 +32,6 @@ pub(crate) struct Sent {
 #[derive(Debug)]
 pub(crate) struct Start {
     pub at: Time,
-    /// The same time on the host's own clock.
-    pub local_time: Time,
     /// The events in the host's snapshot.
     pub restored: Vec<SeenEvent>,
     /// The snapshot's event floor. The host offers no earlier event, even if it has handled it.
@@ -230,7 +226,6 @@ impl Host {
         self.sent.restore(self.clock(net), &persisted.early_events);
         let start = Start {
             at: net.now,
-            local_time: self.clock(net),
             restored: persisted.events.clone(),
             event_floor: persisted.marks.event_floor,
         };
@@ -250,16 +245,6 @@ impl Host {
         let now = self.clock(net);
         let waiting = node.events_awaiting_join_count();
         let expects_peers = (self.has_seeds && !node.is_seed()) || !self.snapshot_peers.is_empty();
-        let should_wait = expects_peers
-            && !stats.has_merged
-            && !self.config.profile.behaves_as_serf()
-            && self.status_of(self.name()) == Some(MemberStatus::Alive)
-            && self
-                .sent
-                .starts
-                .last()
-                .is_some_and(|start| now.since(start.local_time) < JOIN_WAIT);
-
         let has_peer = stats.has_merged && stats.members - stats.failed - stats.left > 1;
         if !stats.has_merged {
             self.sent.last_alone_at = Some(now);
@@ -298,7 +283,6 @@ impl Host {
                 key: (ltime, event.name, event.payload),
                 sender: self.id,
                 at: net.now,
-                is_sent_before_join: should_wait && now.since(event.accepted) < JOIN_WAIT,
                 must_follow_missed_events: waits_for_gaps && event.accepted < now && !event.is_handled,
             });
         }

@@ -206,7 +206,6 @@ impl EarlyEvents {
                 .saturating_add(allowance);
             queued.event.stamp = moved.min(clock.next_stamp(cx.now)).max(previous + 1);
             previous = queued.event.stamp;
-            clock.witness_stamp(cx.now, previous);
             queued.record(cx);
         }
     }

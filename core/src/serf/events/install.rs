@@ -59,8 +59,8 @@ pub(super) struct Thresholds {
     /// `None` if the peer runs an old version.
     since: Option<u64>,
     floor: u64,
-    /// The earliest moment from which a peer may list this node.
-    listed_at: Time,
+    /// The earliest moment from which a peer may list this node; `None` if that was in an earlier run.
+    listed_at: Option<Time>,
 }
 
 #[derive(Debug)]
@@ -211,7 +211,7 @@ impl Install {
         Thresholds {
             since,
             floor: contact.event_clock,
-            listed_at,
+            listed_at: Some(listed_at),
         }
     }
 
@@ -230,7 +230,7 @@ impl Install {
                 self.state.since = Some(0);
             } else if self.state.since.is_none() {
                 self.state.since = thresholds.since;
-                self.settles_from = Some(thresholds.listed_at);
+                self.settles_from = thresholds.listed_at;
             }
             self.add_founded(founded, now);
         }
@@ -276,6 +276,7 @@ impl Install {
         let this_start = FirstDoubt {
             time: self.clock.read(now),
             seeds_hash: self.seeds_hash,
+            since: None,
         };
         let earlier = self.state.first_doubt.take();
         if !is_in_doubt {
@@ -285,10 +286,23 @@ impl Install {
         self.state.first_doubt.insert(earlier.unwrap_or(this_start)).time
     }
 
-    /// Makes the next run doubt too. It would take the present peers for those that it has always had.
-    pub fn store_doubt(&mut self, cx: &mut Context) {
+    /// Makes the next run doubt too: it would take the present peers for those that it has always had. Returns the thresholds
+    /// for a new install, which date from the first peer in this doubt, even if an earlier run has met it.
+    pub fn store_doubt(&mut self, cx: &mut Context, moved_at: u64, mut thresholds: Thresholds) -> Thresholds {
+        let doubt = self.state.first_doubt.get_or_insert(FirstDoubt {
+            time: moved_at,
+            seeds_hash: self.seeds_hash,
+            since: None,
+        });
+        if doubt.since.is_some() && thresholds.since.is_some() {
+            thresholds.since = doubt.since;
+            thresholds.listed_at = None;
+        }
+        doubt.since = doubt.since.or(thresholds.since);
+
         self.state.is_in_doubt = true;
         self.record(cx);
+        thresholds
     }
 
     /// Drops the founding times, because the cluster has been rebuilt with new ones.

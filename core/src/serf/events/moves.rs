@@ -95,8 +95,8 @@ impl UserEvents {
         if !self.moves.is_in_doubt || self.is_in_last_cluster(contact) {
             self.join_cluster(cx, contact, thresholds);
         } else if self.moves.stranger.is_none() {
+            let thresholds = self.install.store_doubt(cx, self.moves.moved_at, thresholds);
             self.moves.stranger = Some((*contact, thresholds));
-            self.install.store_doubt(cx);
         }
     }
 

@@ -50,6 +50,13 @@ impl PersistedState {
     ///
     /// Call this if the state belongs to another node, as on a cloned disk, because that node may be in another cluster.
     pub fn begin_new_install(&mut self) -> Vec<Record> {
+        self.install = self.install.map(InstallRecord::without_cluster);
+        if let Some(install) = &mut self.install {
+            // A first contact is never dated before the last one, so no event runs twice on this disk.
+            let stamps = self.events.iter().filter_map(SeenEvent::senders_stamp);
+            install.last_contact = stamps.fold(install.last_contact, u64::max);
+        }
+
         let mut records: Vec<Record> = self
             .forget_members()
             .into_iter()
@@ -65,7 +72,6 @@ impl PersistedState {
                 .drain(..)
                 .map(|event| Record::ForgetEarlyEvent(event.number)),
         );
-        self.install = self.install.map(InstallRecord::without_cluster);
         records.extend(self.install.map(Record::Install));
         records
     }
@@ -106,6 +112,8 @@ pub struct FirstDoubt {
     pub time: u64,
     /// A hash of its seeds.
     pub seeds_hash: u64,
+    /// The `since` of the new install, if the node has met a peer and turns out to have moved.
+    pub since: Option<u64>,
 }
 
 impl InstallRecord {

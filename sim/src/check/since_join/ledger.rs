@@ -12,6 +12,9 @@ use fyrd_core::time::Time;
 /// A new install's event that waits for the join may count as sent up to this much later.
 const BOOT_ALLOWANCE: Duration = Duration::from_secs(60);
 
+/// A host has sent its waiting events this long after its first contact.
+const SENDING_DELAY_MAX: Duration = Duration::from_secs(2);
+
 /// The greatest error of a wall clock that counts as right.
 const CLOCK_SKEW_MAX_MS: i64 = 1000;
 
@@ -43,7 +46,7 @@ pub(super) struct Install {
     pub join: Option<Join>,
     /// True if the install's disk has been a member of another cluster.
     pub has_moved: bool,
-    /// True if the install has run Serf, or has got the snapshot of an old version.
+    /// True if the install has run Serf, has first joined through it, or has got the snapshot of an old version.
     pub has_run_old_version: bool,
     /// What it knew at its join, or at the end of its last run as Serf. Serf's Lamport clock is past these events.
     pub known_at_floor: BTreeSet<Fact>,
@@ -61,7 +64,7 @@ pub(super) struct Install {
     seeds_hash: u64,
     /// True from a leave, a change of seeds or a manual join, until the next contact.
     is_in_doubt: bool,
-    has_contact_in_run: bool,
+    first_contact_in_run: Option<Time>,
     /// When it last stopped after a run with a contact.
     last_contact: Time,
 }
@@ -131,7 +134,7 @@ impl Ledger {
             Step::Renamed => self.add_install(*host, Some(disk), cluster),
             Step::Moved(cluster) => self.move_install(number, *cluster),
             Step::SnapshotConverted(kind) => self.convert_snapshot(number, *kind),
-            Step::JoinCommand => install.is_in_doubt |= !install.has_contact_in_run,
+            Step::JoinCommand => install.is_in_doubt |= install.first_contact_in_run.is_none(),
             Step::EventCommand { name, id } => self.accept(number, *at, name, *id),
             Step::PushPull { peer, dialled_at } => self.meet(number, self.current[peer], *at, *dialled_at),
             Step::Delivered { name, index } => {
@@ -177,7 +180,7 @@ impl Ledger {
             origins: BTreeSet::new(),
             seeds_hash: 0,
             is_in_doubt: false,
-            has_contact_in_run: false,
+            first_contact_in_run: None,
             last_contact: Time::ZERO,
         });
     }
@@ -202,7 +205,7 @@ impl Ledger {
     fn stop(&mut self, number: usize, at: Time) {
         let install = &mut self.installs[number];
         install.is_running = false;
-        if std::mem::take(&mut install.has_contact_in_run) {
+        if install.first_contact_in_run.take().is_some() {
             install.last_contact = at;
         }
         if !install.settings.has_snapshot {
@@ -232,12 +235,12 @@ impl Ledger {
             cluster: install.cluster,
             accepted: at,
             latest: at,
-            is_before_contact: !install.has_contact_in_run,
+            is_before_contact: install.first_contact_in_run.is_none(),
             known_to_sender: install.known.clone(),
         });
 
         install.held.insert(number);
-        if install.has_contact_in_run {
+        if install.first_contact_in_run.is_some() {
             install.known.insert(Fact::Event(number));
         } else {
             install.waiting.push(number);
@@ -288,6 +291,10 @@ impl Ledger {
         if is_new {
             install.known.insert(Fact::Join(number));
             install.known_at_floor.clone_from(&install.known);
+            install
+                .known_at_floor
+                .extend(peer.waiting.iter().copied().map(Fact::Event));
+            install.has_run_old_version |= peer.settings.is_serf;
             install.join = Some(Join {
                 at,
                 earliest: dialled_at,
@@ -295,13 +302,19 @@ impl Ledger {
             });
         }
 
-        if std::mem::replace(&mut install.has_contact_in_run, true) {
-            // The first contact has sent the waiting events, so only later ones pass them on.
+        let first_contact = *install.first_contact_in_run.get_or_insert(at);
+        if at >= first_contact + SENDING_DELAY_MAX {
             install.known.extend(install.waiting.drain(..).map(Fact::Event));
-        } else if is_new || install.estranged_at == Some(at) {
+        }
+        if at == first_contact && (is_new || install.estranged_at == Some(at)) {
+            // A host in doubt becomes a new install only when its join has ended.
+            let may_be_in_doubt = install.has_moved || !is_new;
             for &event in &install.waiting {
                 let event = &mut self.events[event];
-                event.latest = at.min(event.accepted + BOOT_ALLOWANCE);
+                event.latest = event.accepted + BOOT_ALLOWANCE;
+                if !may_be_in_doubt {
+                    event.latest = event.latest.min(at);
+                }
             }
         }
     }

@@ -501,11 +501,7 @@ fn a_host_that_restarts_alone_with_a_new_key_still_gets_the_events_that_it_misse
         world.run_for(secs(120));
 
         let has = |host, name: &str| world.host(host).user_events().iter().any(|event| event.0 == name);
-        assert!(sends || has(away, "missed"));
-        assert!(
-            !has(member, "old key"),
-            "the host may have been moved to another cluster"
-        );
+        assert!(has(away, "missed") && has(member, "old key"));
         assert_eq!(has(member, "new key"), sends);
     }
 }

@@ -4,7 +4,6 @@ use fyrd_core::serf::{Answer, Command, Event, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_keys::{Cipher, Key};
 use fyrd_sim::check::{ExactlyOnce, Watch};
-use fyrd_sim::fault::Fault;
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
@@ -74,39 +73,7 @@ fn send(world: &mut World, host: HostId, name: &str) {
 }
 
 #[test]
-fn the_checker_detects_events_lost_by_sending_before_the_join() {
-    for (size, earlier, finding) in [
-        (1, &[][..], "n0 has not heard of event 'up' (1)"),
-        (2, &["up"], "event 'up' (1) of n2 has merged"),
-    ] {
-        for has_bug in [false, true] {
-            let (mut world, hosts) = cluster(1, size);
-            let mut watch = Watch::with(vec![Box::new(ExactlyOnce::default())]);
-            for name in earlier {
-                send(&mut world, hosts[0], name);
-            }
-            watch.run_for(&mut world, millis(6000));
-            let new = add_stopped_host(&mut world);
-            if has_bug {
-                world.plant(Fault::SendBeforeJoin(new));
-            }
-            start_expecting_seeds(&mut world, new);
-            send(&mut world, new, "up");
-            retry_join(&mut world, new, &hosts);
-            watch.run_for(&mut world, millis(1_500_000));
-
-            let found = format!("{:?}", watch.findings());
-            assert!(found.contains(if has_bug { finding } else { "[]" }), "{found}");
-            assert_eq!(
-                delivered_names(&world, hosts[0]).len(),
-                earlier.len() + usize::from(!has_bug)
-            );
-        }
-    }
-}
-
-#[test]
-fn a_host_that_joins_a_partitioned_seed_misses_only_events_sent_before_the_partition_heals() {
+fn a_host_that_joins_a_partitioned_seed_gets_exactly_the_events_since_its_join() {
     let (mut world, hosts) = cluster(1, 3);
     let seed = hosts[0];
     let others = &hosts[1..];
@@ -127,12 +94,8 @@ fn a_host_that_joins_a_partitioned_seed_misses_only_events_sent_before_the_parti
     send(&mut world, others[0], "later");
     watch.run_for(&mut world, millis(1000));
 
-    assert_eq!(delivered_names(&world, new), ["later"]);
-    assert!(!watch.is_waiting());
-    assert_eq!(
-        watch.exemptions()["missed: the host's seed knew none of the cluster's events"],
-        1
-    );
+    assert_eq!(delivered_names(&world, new), ["before the contact", "later"]);
+    assert!(!watch.is_waiting() && watch.exemptions().is_empty());
 }
 
 #[test]
@@ -292,7 +255,7 @@ fn only_concurrent_coalescable_events_of_one_name_share_a_lamport_time() {
 fn a_repeat_of_the_only_event_at_a_lamport_time_gets_the_next_time() {
     for (payloads, expected) in [
         (["ok", "ok", "ok"], &[(1, "ok"), (2, "ok"), (3, "ok")][..]),
-        (["ok", "fail", "ok"], &[(1, "ok"), (1, "fail")]),
+        (["ok", "fail", "ok"], &[(1, "ok"), (1, "fail"), (1, "ok")]),
         (["ok", "ok", "fail"], &[(1, "ok"), (2, "ok"), (2, "fail")]),
     ] {
         let (mut world, hosts) = cluster(1, 3);

@@ -20,6 +20,7 @@ fn add_host(world: &mut World) -> HostId {
 
 fn start_with_seed(world: &mut World, host: HostId, seed: HostId) {
     world.host_mut(host).has_seeds = true;
+    world.host_mut(host).seeds_hash = seed.0 as u64;
     world.start(host);
     let retry = Some(RetryJoin {
         names: vec![world.host(seed).name().to_owned()],
@@ -117,7 +118,6 @@ fn stopped_cluster(count: usize) -> (World, Vec<HostId>, HostId) {
     (world, others, sender)
 }
 
-/// A restarted peer withholds its events from its first push/pull, but sends its clock.
 #[test]
 fn a_waiting_event_follows_the_missed_ones_when_all_hosts_restart() {
     for count in [2, 5, 14] {
@@ -143,40 +143,50 @@ fn a_waiting_event_follows_the_missed_ones_when_all_hosts_restart() {
     }
 }
 
-/// A peer with a new key never passes on its stored events.
-#[test]
-fn a_missed_event_that_no_peer_supplies_delays_a_waiting_event_by_one_timeout() {
-    let (mut world, others, sender) = stopped_cluster(2);
-    for host in [others[0], sender] {
+/// Returns a peer and a sender that have restarted with a new key. The peer withholds the event `missed`, which the sender
+/// lacks. The sender's event `boot` waits for their contact.
+fn pair_with_unsupplied_event() -> (World, HostId, HostId) {
+    let (mut world, others, sender) = stopped_cluster(3);
+    let peer = others[1];
+    for host in [peer, sender] {
         world.set_key(host, Some(key(2)));
         world.start(host);
     }
     send(&mut world, sender, "boot");
-    world.run_for(secs(32));
-    assert_eq!(world.node(sender).events_awaiting_join_count(), 1);
-
-    world.run_for(secs(3));
-    assert_eq!(delivered_names(&world, sender), ["boot"]);
-    assert_eq!(delivered_names(&world, others[0]), ["missed", "boot"]);
+    (world, peer, sender)
 }
 
 #[test]
-fn a_waiting_event_follows_one_that_is_held_behind_the_same_gap() {
-    let (mut world, others, sender) = stopped_cluster(2);
-    for host in [others[0], sender] {
-        world.set_key(host, Some(key(2)));
-        world.start(host);
+fn a_missed_event_that_no_peer_supplies_delays_only_the_senders_own_handlers() {
+    let (mut world, peer, sender) = pair_with_unsupplied_event();
+    world.run_for(secs(5));
+    assert_eq!(delivered_names(&world, peer), ["missed", "boot"]);
+    for number in 0..300 {
+        send(&mut world, sender, &number.to_string());
     }
-    send(&mut world, sender, "boot");
-    world.run_for(secs(10));
-    send(&mut world, others[0], "held");
+    assert_eq!(delivered_names(&world, sender), [""; 0]);
 
-    world.run_for(secs(36));
-    assert_eq!(delivered_names(&world, sender), ["held", "boot"]);
-    assert_eq!(delivered_names(&world, others[0]), ["missed", "held", "boot"]);
+    world.run_for(secs(90));
+    assert_eq!(delivered_names(&world, peer).len(), 302);
+    assert_eq!(
+        delivered_names(&world, sender),
+        delivered_names(&world, peer)[1..]
+    );
 }
 
-/// A member that has joined in the meantime would skip an event with the sender's old Lamport time.
+#[test]
+fn a_sender_that_crashes_while_its_event_waits_behind_a_gap_still_handles_it_once() {
+    let (mut world, peer, sender) = pair_with_unsupplied_event();
+    world.run_for(secs(5));
+    for _ in 0..2 {
+        world.crash(sender);
+        world.start(sender);
+        world.run_for(secs(60));
+        assert_eq!(delivered_names(&world, sender), ["boot"]);
+    }
+    assert_eq!(delivered_names(&world, peer), ["missed", "boot"]);
+}
+
 #[test]
 fn after_60_seconds_the_sender_handles_its_events_and_the_cluster_gets_them_at_the_join() {
     let (mut world, mut others, sender) = cluster_with_waiting_event();
@@ -187,6 +197,7 @@ fn after_60_seconds_the_sender_handles_its_events_and_the_cluster_gets_them_at_t
     send(&mut world, sender, "later");
     assert_eq!(handled_before_join(&world, sender), ["boot", "later"]);
 
+    world.run_for(secs(5));
     let new = add_host(&mut world);
     world.net.links.partition(&[sender], &[new]);
     start_with_seed(&mut world, new, others[0]);
@@ -194,7 +205,7 @@ fn after_60_seconds_the_sender_handles_its_events_and_the_cluster_gets_them_at_t
     world.net.links.heal();
     world.run_for(secs(400));
 
-    assert_eq!(delivered_names(&world, new), ["boot", "later"]);
+    assert_eq!(delivered_names(&world, new), [""; 0]);
     others.push(sender);
     for host in others {
         assert_eq!(delivered_names(&world, host), ["missed", "boot", "later"]);
@@ -247,7 +258,8 @@ fn the_command_succeeds_only_when_the_disk_has_stored_the_event() {
 fn an_event_that_a_full_disk_has_refused_is_stored_when_there_is_room() {
     let (mut world, others, sender) = cluster_with_waiting_event();
     world.set_disk(sender, Disk::Fails);
-    send(&mut world, sender, "second");
+    let answer = world.ask(sender, user_event("second", ""));
+    assert!(matches!(answer, Answer::Failed(_)));
     world.set_disk(sender, Disk::Swift);
     world.crash(sender);
     world.net.links.heal();
@@ -357,7 +369,7 @@ fn a_host_whose_members_have_all_failed_keeps_its_waiting_event_without_seeds() 
 }
 
 #[test]
-fn a_new_first_peer_gets_only_the_events_that_the_sender_has_not_handled() {
+fn a_new_first_peer_gets_the_events_that_a_new_sender_has_accepted_in_the_last_minute() {
     for (wait, expected) in [(30, &["boot", "next"][..]), (70, &["next"])] {
         for sender_dials in [false, true] {
             let mut world = lossy_world(1, "wan");
@@ -384,8 +396,9 @@ fn a_new_first_peer_gets_only_the_events_that_the_sender_has_not_handled() {
 #[test]
 fn a_seed_that_boots_late_from_its_snapshot_gets_a_handled_event() {
     let mut world = lossy_world(1, "wan");
-    let seed = add_cluster(&mut world, 1)[0];
-    world.crash(seed);
+    let hosts = add_cluster(&mut world, 2);
+    let seed = hosts[0];
+    hosts.iter().for_each(|&host| world.crash(host));
     let sender = add_host(&mut world);
     start_with_seed(&mut world, sender, seed);
     send(&mut world, sender, "boot");
@@ -395,29 +408,71 @@ fn a_seed_that_boots_late_from_its_snapshot_gets_a_handled_event() {
     assert_eq!(delivered_names(&world, seed), ["boot"]);
 }
 
+/// A stopped host whose event `boot` waits, and another cluster with the same key that is older than that event.
+fn host_to_move() -> (World, HostId, Vec<HostId>) {
+    let mut world = lossy_world(1, "wan");
+    let strangers = add_cluster(&mut world, 2);
+    let [former, sender] = add_cluster(&mut world, 2)[..] else {
+        unreachable!()
+    };
+    world.crash(former);
+    world.crash(sender);
+    world.start(sender);
+    send(&mut world, sender, "boot");
+    world.run_for(secs(1));
+    world.crash(sender);
+    (world, sender, strangers)
+}
+
+#[test]
+fn a_moved_host_that_restarts_before_its_first_contact_keeps_the_events_since_its_move() {
+    let (mut world, sender, strangers) = host_to_move();
+    world.net.links.partition(&[sender], &strangers);
+    start_with_seed(&mut world, sender, strangers[0]);
+    send(&mut world, sender, "new");
+    world.run_for(secs(10));
+    world.crash(sender);
+
+    world.net.links.heal();
+    start_with_seed(&mut world, sender, strangers[0]);
+    world.run_for(secs(60));
+    assert_eq!(delivered_names(&world, strangers[1]), ["new"]);
+}
+
 #[test]
 fn a_moved_host_that_crashes_before_it_drops_its_waiting_events_does_not_send_them() {
-    let (mut world, former, sender) = cluster_with_waiting_event();
-    world.crash(sender);
-    former.iter().for_each(|&host| world.crash(host));
-    let strangers = add_cluster(&mut world, 2);
-    world.net.links.heal();
-    for _ in 0..2 {
+    let (mut world, sender, strangers) = host_to_move();
+    // The former member does not answer, so the first run ends before its join does.
+    world.net.links.partition(&[sender], &[HostId(2)]);
+    for seconds in [2, 60] {
         start_with_seed(&mut world, sender, strangers[0]);
-        world.run_for(secs(20));
+        world.run_for(secs(seconds));
         world.crash(sender);
     }
     assert_eq!(delivered_names(&world, strangers[1]), [""; 0]);
 }
 
 #[test]
+fn a_moved_host_that_crashes_before_its_join_has_ended_gets_the_events_since_its_first_contact() {
+    let (mut world, moved, strangers) = host_to_move();
+    world.net.links.partition(&[moved], &[HostId(2)]);
+    send(&mut world, strangers[0], "old");
+    world.run_for(secs(5));
+    start_with_seed(&mut world, moved, strangers[0]);
+    world.run_for(secs(2));
+    world.crash(moved);
+
+    send(&mut world, strangers[0], "missed");
+    world.run_for(secs(600));
+    start_with_seed(&mut world, moved, strangers[0]);
+    world.run_for(secs(120));
+    assert_eq!(delivered_names(&world, moved), ["missed"]);
+}
+
+#[test]
 fn a_host_that_is_moved_to_another_cluster_drops_its_waiting_events() {
     for change in ["seed", "key", "name"] {
-        let (mut world, former, sender) = cluster_with_waiting_event();
-        world.crash(sender);
-        former.iter().for_each(|&host| world.crash(host));
-        let strangers = add_cluster(&mut world, 2);
-        world.net.links.heal();
+        let (mut world, sender, strangers) = host_to_move();
         if change == "key" {
             for &host in strangers.iter().chain([&sender]) {
                 world.set_key(host, Some(key(2)));
@@ -437,9 +492,10 @@ fn a_host_that_is_moved_to_another_cluster_drops_its_waiting_events() {
 }
 
 #[test]
-fn a_restored_event_reaches_a_cluster_in_which_most_members_are_new() {
+fn a_restored_event_reaches_the_old_members_through_new_ones() {
     let (mut world, others, sender) = cluster_with_waiting_event();
     world.crash(sender);
+    world.run_for(secs(5));
     let new = [(); 3].map(|()| add_host(&mut world));
     for host in new {
         start_with_seed(&mut world, host, others[0]);
@@ -448,13 +504,15 @@ fn a_restored_event_reaches_a_cluster_in_which_most_members_are_new() {
     world.net.links.heal();
     world.start(sender);
     world.run_for(secs(30));
-    assert_eq!(delivered_names(&world, new[0]), ["boot"]);
+    assert_eq!(delivered_names(&world, others[0]), ["missed", "boot"]);
+    assert_eq!(delivered_names(&world, new[0]), [""; 0]);
 }
 
 #[test]
 fn a_rebuilt_cluster_gets_no_waiting_event_of_an_earlier_run() {
     let (mut world, others, sender) = cluster_with_waiting_event();
     world.crash(sender);
+    world.run_for(secs(5));
     for &host in &others {
         world.crash(host);
         world.replace_disk(host);
@@ -490,7 +548,6 @@ fn the_checker_detects_a_waiting_event_that_a_restart_loses_or_repeats() {
             world.plant(fault);
         }
         let mut watch = checker();
-        // A seed without events or a snapshot would be a new host, which gets no event that the sender has handled.
         world.start(seed);
         watch.run_for(&mut world, secs(5));
         world.crash(seed);

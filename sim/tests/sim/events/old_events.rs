@@ -1,5 +1,5 @@
 //! A node takes and offers only the user events of its own cluster, and none from before its join
-//! (docs/internals/user-events.md#events-from-before-a-join).
+//! (docs/internals/user-events.md#which-events-a-host-handles).
 
 use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, Seeds, Tags};
 use fyrd_keys::Key;
@@ -57,6 +57,7 @@ fn a_host_that_joins_a_new_cluster_replays_none_of_its_old_events() {
         let all = add_hosts(&mut world, &["a", "b", "old", "new"]);
         let [a, b, old, new] = all[..] else { unreachable!() };
         join(&mut world, b, &[a]);
+        world.run_for(secs(1));
         if !was_alone {
             join(&mut world, new, &[old]);
             world.run_for(secs(10));
@@ -64,6 +65,7 @@ fn a_host_that_joins_a_new_cluster_replays_none_of_its_old_events() {
         for name in ["v1", "v2", "v3"] {
             send(&mut world, a, name);
         }
+        world.run_for(secs(1));
         if leaves {
             leave(&mut world, new);
         }
@@ -544,7 +546,7 @@ fn peers_with_different_events(world: &mut World, stop: fn(&mut World, HostId)) 
 }
 
 #[test]
-fn a_host_that_joins_after_a_leave_takes_the_events_of_every_seed_or_of_none() {
+fn a_host_that_joins_after_a_leave_takes_the_events_of_every_seed() {
     for (seed, remembers_members) in SEEDS.into_iter().flat_map(|seed| [(seed, true), (seed, false)]) {
         let mut world = encrypted_world(seed);
         let [behind, ahead, away] = peers_with_different_events(&mut world, leave);
@@ -554,8 +556,7 @@ fn a_host_that_joins_after_a_leave_takes_the_events_of_every_seed_or_of_none() {
         send_all(&mut world, ahead, &["v3"]);
         world.run_for(secs(60));
 
-        let expected = &["v1", "v2", "v3"][if remembers_members { 0 } else { 2 }..];
-        assert_delivered(&world, &[away], expected, &format!("seed {seed}"));
+        assert_delivered(&world, &[away], &["v1", "v2", "v3"], &format!("seed {seed}"));
     }
 }
 

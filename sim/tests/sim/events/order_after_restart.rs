@@ -1,13 +1,11 @@
-//! A sender's events keep their order across its restart, and peers wait for no stored event that it withholds
+//! A sender's events keep their order across its restart, and peers wait for no event of its former cluster
 //! (docs/internals/user-events.md#the-order-of-events).
-
-use std::time::Duration;
 
 use fyrd_core::serf::{Answer, Command, JoinTarget};
 use fyrd_core::swim::profile::Profile;
 use fyrd_sim::check::{InOrder, Watch};
 use fyrd_sim::link::Link;
-use fyrd_sim::{HostId, Tapped, World, WorldConfig};
+use fyrd_sim::{HostId, World, WorldConfig};
 
 use crate::support::{delivered_names, key, secs, user_event};
 
@@ -93,98 +91,6 @@ fn events_from_an_outage_precede_the_event_at_the_next_boot() {
     }
 }
 
-/// A host that has forgotten its members skips the old events at its join, including those that it has handled.
-#[test]
-fn a_rejoined_relay_breaks_the_order_only_if_it_restores_the_later_event() {
-    let excuse = "late: a successor was restored without its predecessor";
-    for (restarts, expected, excuses) in [(true, ["v2", "v1"], &[excuse][..]), (false, ["v1", "v2"], &[])] {
-        let mut world = wan(1);
-        let hosts = add_cluster(&mut world, "n", 3);
-        let sender = hosts[0];
-        let relay = hosts[1];
-        let receiver = hosts[2];
-        let mut watch = Watch::with(vec![Box::new(InOrder::default())]);
-        world.net.links.partition(&[sender, relay], &[receiver]);
-        send(&mut world, sender, &["v1"]);
-        send(&mut world, receiver, &["other"]);
-        watch.run_for(&mut world, secs(10));
-
-        world.ask(relay, Command::Leave);
-        world.stop(relay);
-        world.start_with(relay, |config| config.memory.members.clear());
-        join_without_replay(&mut world, relay, sender);
-        watch.run_for(&mut world, secs(10));
-        send(&mut world, sender, &["v2"]);
-        watch.run_for(&mut world, secs(10));
-        if restarts {
-            world.crash(relay);
-            world.start(relay);
-        }
-        watch.run_for(&mut world, secs(10));
-
-        world.net.links.heal();
-        world.net.links.partition(&[sender], &[receiver]);
-        world.join_without_replay(relay, receiver);
-        watch.run_for(&mut world, secs(2));
-        world.net.links.heal();
-        watch.run_for(&mut world, secs(200));
-
-        assert_eq!(versions(&world, receiver), expected);
-        assert_eq!(watch.findings(), []);
-        assert_eq!(Vec::from_iter(watch.exemptions().keys().copied()), excuses);
-    }
-}
-
-/// Returns a relay and a receiver. The relay has restarted with `v1` and `v2`, and withholds them
-/// until late gossip brings it `v2` again. The receiver has neither, and its own event hides `v1`.
-fn relay_with_late_gossip() -> (World, HostId, HostId) {
-    let mut world = wan(1);
-    let hosts = add_cluster(&mut world, "n", 3);
-    let [sender, relay, receiver] = hosts[..].try_into().unwrap();
-    world.net.links.partition(&[sender, relay], &[receiver]);
-    send(&mut world, sender, &["v1"]);
-    send(&mut world, receiver, &["other"]);
-    world.run_for(secs(5));
-    world.tap();
-    send(&mut world, sender, &["v2"]);
-    world.run_for(secs(5));
-
-    let relay_addr = world.host(relay).addr();
-    let is_v2 = |packet: &Tapped| packet.plain.windows(2).any(|bytes| bytes == b"v2");
-    let mut packets = world.tapped().into_iter().filter(is_v2);
-    let late = packets.find(|packet| packet.is_datagram && packet.to == relay_addr);
-
-    world.vanish(sender);
-    world.crash(relay);
-    world.start(relay);
-    world.replay(&late.expect("gossip to the relay"));
-    world.run_for(Duration::from_millis(10));
-    world.net.links.heal();
-    world.join_without_replay(relay, receiver);
-    (world, relay, receiver)
-}
-
-#[test]
-fn a_restored_event_that_late_gossip_releases_keeps_its_predecessor() {
-    let (mut world, _, receiver) = relay_with_late_gossip();
-    world.run_for(secs(10));
-    assert_eq!(versions(&world, receiver), ["v1", "v2"]);
-}
-
-#[test]
-fn a_released_event_waits_for_one_gap_timeout_if_its_sender_and_relay_die() {
-    let (mut world, relay, receiver) = relay_with_late_gossip();
-    let is_held = |world: &World| {
-        let mut lengths = world.node(receiver).lengths().into_iter();
-        lengths.any(|(name, length)| name == "bytes of held events" && length > 0)
-    };
-    assert!(world.run_until(secs(5), is_held));
-    world.vanish(relay);
-
-    world.run_for(secs(35));
-    assert_eq!(versions(&world, receiver), ["v2"]);
-}
-
 /// A host whose snapshot has `v1` and `v2`, and a seed in another cluster that has used the same Lamport times.
 struct MovedHost {
     world: World,
@@ -233,24 +139,24 @@ impl MovedHost {
     }
 }
 
+/// A host that has never had a peer has no cluster to be moved from.
 #[test]
-fn a_lone_host_that_sends_before_its_join_causes_no_stall() {
+fn a_lone_host_that_sends_before_its_join_brings_all_its_events_along() {
     let mut case = MovedHost::from_cluster_of(1);
     case.restart();
 
     case.send();
     case.join();
 
-    case.assert_delivered_after(2, &["v3"]);
+    case.assert_delivered_after(2, &["v1", "v2", "v3"]);
 }
 
 #[test]
 fn a_clone_that_sends_before_its_join_causes_no_stall() {
     let mut case = MovedHost::from_cluster_of(2);
     case.world.crash(case.host);
-    case.world.start_with(case.host, |config| {
-        config.memory.forget_members();
-    });
+    case.world.rename(case.host, "clone");
+    case.world.start(case.host);
 
     case.send();
     case.join();

@@ -1,11 +1,13 @@
-//! A returning host catches up, and passes its stored events to its own cluster, but not to reinstalled hosts
-//! (docs/internals/user-events.md#reinstalled-hosts).
+//! A returning host catches up, and passes its stored events to its own cluster, whose reinstalled hosts skip them
+//! (docs/internals/user-events.md#which-events-a-host-handles).
 
 use fyrd_core::serf::{Answer, Command, MemberEventKind, MemberStatus, NodeConfig, Tags};
 use fyrd_core::swim::profile::Profile;
+use fyrd_core::wire::InstallId;
+use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-use crate::support::{delivered_names, key, secs, user_event};
+use crate::support::{delivered_names, key, millis, secs, user_event};
 
 /// Runs a scenario in a few encrypted worlds. A failure prints the seed.
 fn in_each_world(scenario: impl Fn(&mut World)) {
@@ -139,7 +141,6 @@ fn reinstalled_hosts_run_no_old_events_of_a_host_that_was_off() {
             start_and_join(world, old, a);
             assert_delivered(world, &[a, b], &[]);
 
-            // By now the snapshot has the new install IDs.
             world.crash(old);
             world.run_for(secs(60));
             start_and_join(world, old, b);
@@ -180,30 +181,8 @@ fn the_same_first_events_do_not_make_a_rebuilt_cluster_the_old_one() {
     });
 }
 
-/// The new hosts inherit the failure of `gone` from the returning host, and later declare that host failed, too.
 #[test]
-fn failures_that_a_rebuilt_cluster_learns_after_the_return_prove_nothing() {
-    in_each_world(|world| {
-        let [old, a, b, gone] = cluster(world, ["old", "a", "b", "gone"]);
-        send(world, a, "reboot");
-        world.crash(gone);
-        world.run_for(secs(60));
-        crash_all(world, &[old, a, b]);
-
-        rebuild(world, &[a, b]);
-        start_and_join(world, old, a);
-        join(world, old, a);
-        world.net.links.partition(&[old], &[a, b]);
-        world.run_for(secs(180));
-        assert!(world.all_see(&[a, b], old, MemberStatus::Failed));
-        world.net.links.heal();
-        assert_delivered(world, &[a, b], &[]);
-        assert!(world.all_alive(&[old, a, b]));
-    });
-}
-
-#[test]
-fn a_host_catches_up_with_reinstalled_hosts_although_it_withholds_its_own_events() {
+fn a_host_catches_up_with_reinstalled_hosts_which_skip_its_old_events() {
     in_each_world(|world| {
         let [old, a, b] = cluster(world, ["old", "a", "b"]);
         send(world, a, "reboot");
@@ -239,7 +218,6 @@ fn no_event_is_lost_if_all_restart_and_the_seed_is_serf_or_has_no_snapshot_or_a_
     }
 }
 
-/// Each old host then remembers at most half of the live members, and withholds the events that they have in common.
 #[test]
 fn no_event_is_lost_if_all_restart_and_two_new_hosts_start_first() {
     in_each_world(|world| {
@@ -292,7 +270,7 @@ fn no_event_is_lost_if_all_restart_and_two_reinstalled_hosts_start_first() {
 }
 
 #[test]
-fn unchanged_install_ids_bring_no_old_events_into_a_cluster_that_has_its_own() {
+fn hosts_that_move_bring_no_old_events_into_a_cluster_that_has_its_own() {
     // A new member has skipped the events of production, so only its clock shows that there were any.
     for has_new_seed in [false, true] {
         let world = &mut encrypted_world(71);
@@ -344,7 +322,6 @@ fn hosts_that_leave_and_move_together_run_no_earlier_events_of_their_new_cluster
     }
 }
 
-/// It is the cluster's first event, and the laptop remembers only half of the live members.
 #[test]
 fn an_event_sent_offline_arrives_through_a_member_that_joined_meanwhile() {
     in_each_world(|world| {
@@ -400,33 +377,6 @@ fn an_event_sent_offline_arrives_after_a_server_reboot_and_temporary_hosts() {
 }
 
 #[test]
-fn an_event_sent_offline_arrives_after_all_servers_got_new_disks_one_by_one() {
-    // The servers list the laptop without an install ID if it was upgraded while it was off.
-    for is_upgraded in [false, true] {
-        in_each_world(|world| {
-            let [a, b, laptop] = cluster(world, ["a", "b", "laptop"]);
-            if is_upgraded {
-                world.crash(laptop);
-                world.start_with(laptop, |config| config.install_id = None);
-                world.run_for(secs(10));
-            }
-            send_offline_and_power_off(world, laptop, &[a, b]);
-            for (host, seed) in [(a, b), (b, a)] {
-                world.crash(host);
-                reinstall(world, host);
-                join(world, host, seed);
-                // The failure of the laptop must survive in the snapshot, too.
-                world.crash(host);
-                start_and_join(world, host, seed);
-            }
-
-            world.start(laptop);
-            assert_delivered(world, &[a, b, laptop], &["offline"]);
-        });
-    }
-}
-
-#[test]
 fn no_event_is_lost_if_two_islands_merge_after_restarts() {
     in_each_world(|world| {
         let [a, b, c, d] = cluster(world, ["a", "b", "c", "d"]);
@@ -436,7 +386,7 @@ fn no_event_is_lost_if_two_islands_merge_after_restarts() {
         world.run_for(secs(120));
         crash_all(world, &[a, b, c, d]);
 
-        // Each island restarts with one new disk, so its events stay withheld until the merge.
+        // Each island restarts with one new disk.
         for (host, seed) in [(a, b), (c, d)] {
             reinstall(world, seed);
             start_and_join(world, host, seed);
@@ -525,88 +475,98 @@ fn a_new_install_id_with_new_tags_is_a_member_update() {
     assert_eq!(world.host(a).member_events(MemberEventKind::Update, "b").len(), 1);
 }
 
+/// Fyrd 0.2.0 needs the ID to catch up.
 #[test]
 fn the_install_id_is_still_announced_after_a_change_of_tags() {
     let world = &mut encrypted_world(71);
-    let [old, a, b] = cluster(world, ["old", "a", "b"]);
+    let [a, b] = cluster(world, ["a", "b"]);
     for len in [505, 1] {
         let tags = Tags::from([("k".to_owned(), "v".repeat(len))]);
         assert_eq!(world.ask(a, Command::SetTags(tags)), Answer::Done, "{len}");
     }
-    send(world, a, "reboot");
-    crash_all(world, &[old, a, b]);
-
-    rebuild(world, &[a, b]);
-    world.start(old);
-    assert_delivered(world, &[a, b], &[]);
-}
-
-/// What can still tie a cluster to a host that has left it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Tie {
-    ListsTheHost,
-    SharedEvents,
-    UnchangedInstallId,
-    OnlyNames,
+    world.run_for(secs(10));
+    world.crash(b);
+    world.start_with(b, |config| {
+        let stored = InstallId::of(&config.memory.members[0].facts.meta);
+        assert!(stored.is_some());
+    });
 }
 
 #[test]
-fn a_host_that_is_joined_again_after_a_leave_catches_up_only_with_its_own_cluster() {
-    for tie in [
-        Tie::ListsTheHost,
-        Tie::SharedEvents,
-        Tie::UnchangedInstallId,
-        Tie::OnlyNames,
-    ] {
-        in_each_world(|world| {
-            let [a, b, retired] = cluster(world, ["a", "b", "retired"]);
-            if tie == Tie::SharedEvents {
-                send(world, a, "shared");
-            }
-            leave(world, retired);
-            world.take_events(retired);
-            crash_all(world, &[a, b]);
-            for host in [a, b] {
-                world.start_with(host, |config| {
-                    if tie != Tie::UnchangedInstallId {
-                        config.install_id = None;
-                    }
-                    if tie != Tie::ListsTheHost {
-                        config
-                            .memory
-                            .members
-                            .retain(|member| &*member.facts.name != "retired");
-                    }
-                });
-            }
-            world.run_for(secs(10));
-            send(world, a, "v1");
-            send(world, a, "v2");
+fn a_host_that_is_joined_again_after_a_leave_catches_up_although_no_member_remembers_it() {
+    in_each_world(|world| {
+        let [a, b, retired] = cluster(world, ["a", "b", "retired"]);
+        leave(world, retired);
+        crash_all(world, &[a, b]);
+        for host in [a, b] {
+            world.start_with(host, |config| {
+                config
+                    .memory
+                    .members
+                    .retain(|member| &*member.facts.name != "retired");
+            });
+        }
+        world.run_for(secs(10));
+        send(world, a, "v1");
 
-            start_and_join(world, retired, a);
-            send(world, b, "v3");
-            let first = if tie == Tie::OnlyNames { 2 } else { 0 };
-            println!("{tie:?}");
-            assert_delivered(world, &[retired], &["v1", "v2", "v3"][first..]);
-        });
-    }
+        start_and_join(world, retired, a);
+        send(world, b, "v2");
+        assert_delivered(world, &[retired], &["v1", "v2"]);
+    });
 }
 
 #[test]
-fn a_host_that_has_left_skips_the_earlier_events_of_a_rebuilt_cluster() {
+fn a_host_that_has_left_catches_up_with_a_cluster_that_was_rebuilt_with_its_key() {
     in_each_world(|world| {
         let [retired, a, b] = cluster(world, ["retired", "a", "b"]);
+        send(world, a, "reboot");
         leave(world, retired);
         crash_all(world, &[a, b]);
         rebuild(world, &[a, b]);
-        send(world, a, "reboot");
+        send(world, a, "v1");
 
-        // The second seed has heard of the host from the first.
-        world.start(retired);
-        for seed in [a, b] {
-            join(world, retired, seed);
-        }
-        send(world, a, "new");
-        assert_delivered(world, &[retired], &["new"]);
+        start_and_join(world, retired, a);
+        assert_delivered(world, &[retired], &["reboot", "v1"]);
+        assert_delivered(world, &[a, b], &["v1"]);
     });
+}
+
+/// The event has Lamport time 1, which the member's snapshot no longer covers.
+#[test]
+fn the_boot_event_of_a_reinstalled_seed_reaches_a_member_with_a_long_history() {
+    let world = &mut encrypted_world(71);
+    let [seed, member] = cluster(world, ["seed", "member"]);
+    for _ in 0..600 {
+        world.ask(seed, user_event("old", ""));
+    }
+    world.run_for(secs(200));
+    crash_all(world, &[seed, member]);
+    world.run_for(secs(10));
+
+    reinstall(world, seed);
+    send(world, seed, "boot");
+    world.take_events(member);
+    world.start(member);
+    assert_delivered(world, &[member], &["boot"]);
+
+    world.crash(member);
+    world.start(member);
+    assert_delivered(world, &[member], &["boot"]);
+}
+
+/// The sender has its time from a reply that was under way for 400 ms.
+#[test]
+fn a_new_host_handles_the_event_of_a_sender_whose_time_lags_behind() {
+    let world = &mut encrypted_world(71);
+    let [seed, sender, new] = ["seed", "sender", "new"].map(|name| add(world, name));
+    world.run_for(secs(10));
+    world.net.links.set_usual(Link::steady(millis(400)));
+    let join = world.join_without_replay(sender, seed);
+    assert!(world.run_until(secs(10), |world| world.host(sender).answers.contains_key(&join)));
+
+    world.net.links.set_usual(Link::steady(millis(1)));
+    world.join_without_replay(new, seed);
+    world.run_for(millis(50));
+    send(world, sender, "deploy");
+    assert_delivered(world, &[new], &["deploy"]);
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use fyrd_core::bounds::{MAX_INCARNATION, MAX_MEMBERS, MAX_RELAYS};
-use fyrd_core::node::{Effect, Node};
+use fyrd_core::node::{Effect, Node, StreamId};
 use fyrd_core::serf::Outgoing;
 use fyrd_core::serf::{
     Answer, Command, EVENT_RING_BYTES_MAX, MAX_OPEN_QUERIES, MemberEventKind, MemberStatus,
@@ -518,7 +518,21 @@ fn forged_members_cannot_exceed_the_member_limit() {
 fn new_events_and_queries_are_still_delivered_when_a_flood_fills_their_buffers() {
     let (world, mut node) = lone_node();
     let now = world.now();
+
+    // A node takes gossiped events only after its first push/pull.
+    let mut user_state = Vec::new();
+    let state = PushPullState {
+        status_ltimes: vec![("peer", 1)],
+        ..PushPullState::default()
+    };
+    state.encode(&mut user_state);
+    let push_pull = StreamMessage::PushPull(PushPull {
+        user_state: &user_state,
+        ..PushPull::default()
+    });
+    node.handle_stream(now, attacker_addr(), StreamId(1), &push_pull);
     while node.poll_outgoing().is_some() {}
+
     let mut deliver = |message: &SerfMessage<'_>| {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);

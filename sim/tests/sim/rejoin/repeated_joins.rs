@@ -10,9 +10,9 @@ fn send(world: &mut World, host: HostId, name: &str) {
 }
 
 /// Two members that cannot reach each other.
-fn separated_pair(seed: u64, has_snapshots: bool) -> (World, [HostId; 2]) {
+fn separated_pair(seed: u64) -> (World, [HostId; 2]) {
     let mut world = lossy_world(seed, "wan");
-    let [a, b] = ["a", "b"].map(|name| world.add_with(name, |config| config.records = has_snapshots));
+    let [a, b] = ["a", "b"].map(|name| world.add_with(name, |config| config.records = true));
     world.join_without_replay(b, a);
     world.run_for(secs(60));
     world.net.links.cut(a, b);
@@ -31,7 +31,7 @@ fn event_count_after_join(world: &mut World, host: HostId, target: HostId) -> us
 fn joining_a_restarted_member_skips_none_of_its_events() {
     for seed in 0..4 {
         for outage in [10, 400] {
-            let (mut world, [a, b]) = separated_pair(seed, true);
+            let (mut world, [a, b]) = separated_pair(seed);
             send(&mut world, a, "missed");
             world.run_for(secs(outage));
             world.crash(a);
@@ -47,26 +47,14 @@ fn joining_a_restarted_member_skips_none_of_its_events() {
 }
 
 #[test]
-fn joining_a_member_that_has_moved_skips_the_events_of_its_new_cluster() {
-    for seed in 0..4 {
-        let (mut world, [a, b]) = separated_pair(seed, false);
-        let stranger = world.add("stranger");
-        world.crash(a);
-        world.start(a);
-        world.join_without_replay(a, stranger);
-        world.run_for(secs(10));
-        send(&mut world, stranger, "old");
-        world.run_for(secs(400));
-        assert_eq!(event_count_after_join(&mut world, b, a), 0, "seed {seed}");
-    }
-}
-
-#[test]
-fn joining_a_lone_stranger_skips_its_events() {
-    let (mut world, [a, b]) = separated_pair(1, false);
-    world.crash(a);
-    let stranger = world.add("stranger");
+fn a_running_host_that_joins_another_cluster_runs_only_its_events_since_its_own_first_join() {
+    let mut world = lossy_world(1, "wan");
+    let [a, b, stranger] = ["a", "b", "stranger"].map(|name| world.add(name));
     send(&mut world, stranger, "old");
+    world.run_for(secs(10));
+    world.join_without_replay(b, a);
+    world.run_for(secs(10));
+    send(&mut world, stranger, "recent");
     world.run_for(secs(400));
-    assert_eq!(event_count_after_join(&mut world, b, stranger), 0);
+    assert_eq!(event_count_after_join(&mut world, b, stranger), 1);
 }

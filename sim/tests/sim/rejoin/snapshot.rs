@@ -139,8 +139,8 @@ fn events_do_not_wait_for_ever_for_a_join() {
 
     world.crash(restarted);
 
-    start_without_rejoin(&mut world, restarted);
     block_all_streams(&mut world, restarted, &hosts);
+    world.start(restarted);
     for i in 0..5 {
         world.ask(sender, named_event(&format!("after{i}")));
     }

@@ -1,4 +1,4 @@
-//! A restart can replace an event's predecessor by another host's event (docs/internals/user-events.md#across-a-restart).
+//! A restarted host links each restored event to its sender's previous one (docs/internals/user-events.md#across-a-restart).
 
 use fyrd_sim::check::{InOrder, Watch};
 use fyrd_sim::fault::Fault;
@@ -59,7 +59,6 @@ impl Scenario {
 
     fn fetch_from_sender(&mut self, host: HostId) {
         self.block_streams_except(&[SENDER, host]);
-        // A restarted host offers its restored events only after the first push/pull.
         for _ in 0..2 {
             self.world.join_without_replay(host, SENDER);
             self.watch.run_for(&mut self.world, millis(500));
@@ -74,45 +73,44 @@ impl Scenario {
 
     /// Lets `host` fetch the sender's events first, and checks the order in which the receiver delivers them.
     #[track_caller]
-    fn assert_order_after_fetch(mut self, host: HostId, expected: [&str; 2], excuses: &[&str]) {
+    fn assert_in_order_after_fetch(mut self, host: HostId) {
         self.fetch_from_sender(host);
         self.fetch_from_sender(RECEIVER);
 
         let events = self.world.host(RECEIVER).user_events();
         let names = events.iter().map(|(name, _)| name);
         let versions: Vec<_> = names.filter(|name| name.starts_with('v')).collect();
-        assert_eq!(versions, expected);
+        assert_eq!(versions, ["v1", "v2"]);
         assert_eq!(self.watch.findings(), []);
-        assert_eq!(Vec::from_iter(self.watch.exemptions().keys().copied()), excuses);
+        assert!(self.watch.exemptions().is_empty());
     }
 }
 
 #[test]
-fn a_gossiped_event_may_overtake_if_it_was_restored_after_another_hosts_event() {
-    let excuse = "late: a successor was restored without its predecessor";
+fn a_gossiped_event_stays_in_order_if_it_was_restored_after_another_hosts_event() {
     for seed in 1..=4 {
         let mut scenario = Scenario::new(seed, &["between"]);
         scenario.restart_sender();
-        scenario.assert_order_after_fetch(RELAY, ["v2", "v1"], &[excuse]);
+        scenario.assert_in_order_after_fetch(RELAY);
     }
 }
 
 #[test]
 fn a_gossiped_event_stays_in_order_if_it_was_not_restored() {
     let scenario = Scenario::new(1, &["between"]);
-    scenario.assert_order_after_fetch(RELAY, ["v1", "v2"], &[]);
+    scenario.assert_in_order_after_fetch(RELAY);
 }
 
 #[test]
 fn a_gossiped_event_stays_in_order_if_it_was_restored_after_its_predecessor() {
     let mut scenario = Scenario::new(1, &[]);
     scenario.restart_sender();
-    scenario.assert_order_after_fetch(RELAY, ["v1", "v2"], &[]);
+    scenario.assert_in_order_after_fetch(RELAY);
 }
 
 #[test]
 fn restored_events_stay_in_order_if_the_receiver_fetches_them_itself() {
     let mut scenario = Scenario::new(1, &["between"]);
     scenario.restart_sender();
-    scenario.assert_order_after_fetch(RECEIVER, ["v1", "v2"], &[]);
+    scenario.assert_in_order_after_fetch(RECEIVER);
 }
