@@ -59,7 +59,7 @@ pub enum RecoveryError {
     #[error(
         "no host answered with the key {key}, so nothing was changed ({}). Get the key with 'fyrd keys export' on a \
          host that took part in the rotation, and check that this host can reach a running member over TCP. \
-         If this agent has restarted without a snapshot, or a stolen host may have reached it, {RESTART_ADVICE}. \
+         If a stolen host may have reached this agent, {RESTART_ADVICE}. \
          Otherwise, if it knows only hosts that are locked out too, run 'fyrd join ADDRESS' with a healthy member, \
          which fails, and repeat this command at once",
         describe_counts(.report)
@@ -83,7 +83,7 @@ pub enum RecoveryError {
 /// The cure for an agent whose events must not reach the cluster. Errors give it before the cure by a join, because
 /// operators obey the first advice that seems to fit.
 const RESTART_ADVICE: &str = "restart it with the key, and with -retry-join=ADDRESS of a healthy member in place of \
-    any -join. If it has -snapshot=PATH, add -replay for that one start";
+    any -join";
 
 /// Brings a locked-out agent back with the cluster's current key. `is_forced` skips the checks and the join.
 pub async fn recover(

@@ -272,7 +272,7 @@ const NO_SEED_ANSWERED: &str = "no seed has answered yet";
 const NO_SEED_ANSWERED_WITH_HINT: &str = "no seed has answered yet (on the first host of a cluster, list the host itself as a \
     seed, or configure no seeds)";
 const NOT_REJOINED: &str = "this agent left its cluster and has not rejoined, so commands reach only this host; \
-    to return to the same cluster, run 'fyrd join -replay ADDRESS', or restart the agent with -rejoin";
+    to return to the same cluster, run 'fyrd join ADDRESS', or restart the agent with -rejoin";
 
 #[cfg(test)]
 mod tests {

@@ -132,14 +132,13 @@ fn a_failed_start_after_a_rotation_mentions_keys_only_if_they_can_be_the_cause()
 }
 
 #[test]
-fn replay_is_advised_only_for_a_host_with_a_snapshot_path() {
+fn recover_is_advised_only_for_a_host_with_the_default_snapshot() {
     let a = agent("a", KEY_32).arg("-snapshot=").start();
-    let advice = "If this host has a snapshot and is returning to its cluster, add -replay";
-    for (flag, is_advised) in [(Some("-snapshot=snapshot"), true), (None, false)] {
+    for (flag, is_advised) in [(Some("-snapshot=snapshot"), false), (None, true)] {
         let builder = agent("b", KEY_16).args(flag).join(&a);
         let output = builder.try_start().expect_err("a failed start").output;
-        assert_eq!(output.contains(advice), is_advised, "{output}");
-        assert_eq!(output.contains("'fyrd keys recover'"), !is_advised, "{output}");
+        assert!(!output.contains("-replay"), "{output}");
+        assert_eq!(output.contains("'fyrd keys recover'"), is_advised, "{output}");
     }
 
     let refusal = a.cli(&["keys", "use", "-here"]).stdout;
@@ -163,8 +162,8 @@ fn the_advised_join_after_a_leave_delivers_only_the_missed_events() {
 
     b.restart();
     let warning = b.cli(&["members"]).stderr;
-    assert!(warning.contains("'fyrd join -replay ADDRESS'"), "{warning}");
-    b.cli(&["join", "-replay", &a.address()]).success();
+    assert!(warning.contains("'fyrd join ADDRESS'"), "{warning}");
+    b.cli(&["join", &a.address()]).success();
     b.wait_for_log("user-event: missed");
     assert_eq!(b.log_count("user-event: handled"), 1);
 }

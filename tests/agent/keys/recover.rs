@@ -306,7 +306,7 @@ fn the_advised_join_brings_back_a_host_whose_seed_is_locked_out_too() {
 #[track_caller]
 fn assert_restart_is_advised_before_the_join(advice: &str) {
     let (before, _) = advice.split_once("'fyrd join ADDRESS'").expect(advice);
-    for part in ["stolen host", "-retry-join=ADDRESS", "-replay"] {
+    for part in ["stolen host", "-retry-join=ADDRESS"] {
         assert!(before.contains(part), "{advice}");
     }
 }

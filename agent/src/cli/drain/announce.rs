@@ -113,8 +113,8 @@ impl PushPulls<'_> {
             .map_err(rpc::failed("Error connecting to Serf agent"))?;
         // Bare spawn: this is a command, not the agent, and it reads the result.
         self.running.spawn(async move {
-            // A join is a push/pull. With `replay`, it skips no events.
-            let joined = client.join(vec![address], true).await;
+            // A join is a push/pull.
+            let joined = client.join(vec![address], false).await;
             joined.is_ok_and(|joined| joined.num > 0).then_some(name)
         });
         Ok(())

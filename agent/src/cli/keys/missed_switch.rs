@@ -29,11 +29,6 @@ pub(super) async fn switch_if_rotation_missed(
     }
 
     let member = read_stat(client, stats::MISSED_KEY_AT).await.map_err(&failed)?;
-    // Without `-rejoin`, an agent that has left joins like a new one, and would skip the events that it missed.
-    let replay = read_stat(client, stats::NOT_REJOINED)
-        .await
-        .map_err(&failed)?
-        .is_some();
     let survey = request::list_member_keys(terminal, client)
         .await
         .map_err(&failed)?;
@@ -60,7 +55,7 @@ pub(super) async fn switch_if_rotation_missed(
     let switched =
         request::run_on_all_members(terminal, client, KeyOperation::Use(key.to_text()), &USE_MESSAGES).await;
     // Ignore a failed join: the agent reconnects by itself, only later.
-    let _ = client.join(member.into_iter().collect(), replay).await;
+    let _ = client.join(member.into_iter().collect(), false).await;
     switched?;
 
     terminal.line(format!("==> {}", USE_MESSAGES.success));

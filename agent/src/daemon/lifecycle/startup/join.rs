@@ -23,11 +23,7 @@ const RETRY_JOIN_ADVICE: &str = "With -retry-join instead of -join (retry_join i
 const CONFIGURE_KEY_ADVICE: &str = "If the key was rotated, get the current key with 'fyrd keys export' on a host \
     that took part in the rotation, and configure it.";
 
-/// What follows that advice for an agent with a snapshot path, or without a snapshot.
-const REPLAY_ADVICE: &str = "If this host has a snapshot and is returning to its cluster, add -replay for one start, so \
-    that it gets the events that it missed.";
-
-/// What follows it for an agent with the default snapshot, which a new key does not find.
+/// What follows that advice for an agent with the default snapshot, which a new key does not find.
 const RECOVER_ADVICE: &str = "If this host is returning to its cluster, it gets the events that it missed only if you keep \
     its configured key: start it with -retry-join instead of -join, and pipe the current key to 'fyrd keys recover'.";
 
@@ -92,12 +88,11 @@ async fn join_advice(
     // Even a host that has the key gets this advice, because `keys use` needs a running agent.
     if !lines.is_empty() || matches!(error, JoinError::OtherKey { .. }) {
         let has_default_snapshot = setup.snapshot.is_some() && setup.options.snapshot_path.is_empty();
-        let catch_up = if has_default_snapshot {
-            RECOVER_ADVICE
+        lines.push(if has_default_snapshot {
+            format!("{CONFIGURE_KEY_ADVICE} {RECOVER_ADVICE}")
         } else {
-            REPLAY_ADVICE
-        };
-        lines.push(format!("{CONFIGURE_KEY_ADVICE} {catch_up}"));
+            CONFIGURE_KEY_ADVICE.to_owned()
+        });
     } else if has_members_to_rejoin {
         lines.push(RETRY_JOIN_ADVICE.to_owned());
     }

@@ -10,7 +10,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_local;
 use tracing::{debug, info};
 
 use crate::daemon::log::console::Level;
@@ -38,7 +37,6 @@ use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::host_keys::recovery_token;
 use fyrd_runtime::key_recovery::{self, Recovered};
 use fyrd_runtime::members::sites::count_ready;
-use fyrd_runtime::panics::isolate_task;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
 use host_keys::Purpose;
@@ -258,16 +256,7 @@ impl Backend for Agent {
         let hosts = host_keys::require(self, Purpose::Recovery)?;
         encryption::require_full_encryption(&self.0.driver).await?;
         let member = recovery_token::open(hosts, &self.0.driver, text).await?;
-
-        // A replay brings the missed events even without `-rejoin`, but only a snapshot tells them from handled ones.
-        if self.0.snapshot.is_some() {
-            let agent = self.clone();
-            spawn_local(isolate_task("a join", async move {
-                agent.join(vec![member], true).await
-            }));
-        } else {
-            recovery_token::join_issuer(&self.0.driver, &member);
-        }
+        recovery_token::join_issuer(&self.0.driver, &member);
         self.own_keys(None).await
     }
 
