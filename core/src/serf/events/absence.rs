@@ -1,5 +1,5 @@
 //! Finds the user events that were sent while the cluster listed this node as failed or left. Other members
-//! have run the `once` handlers for those (docs/internals/user-events.md#events-from-an-absence).
+//! have run the `once` handlers for those (docs/internals/handlers.md#events-from-an-absence).
 //!
 //! A node that restarts after a leave does not know how many events it has missed. It learns that from a peer
 //! that is *up to date*. A peer is *behind* instead if it has restarted too, and has not caught up yet.

@@ -1,5 +1,5 @@
 //! Decides for each user event whether its `once` jobs were reassigned: peers have given them to another
-//! member, because they listed this node as gone (docs/internals/user-events.md#events-from-an-absence). A
+//! member, because they listed this node as gone (docs/internals/handlers.md#events-from-an-absence). A
 //! false positive loses a job, while a false negative only runs it twice.
 //!
 //! After a start, all events below one Lamport time were reassigned. After a network outage there is no such

@@ -1,5 +1,5 @@
 //! A job with one owner runs once, even if hosts leave and return together
-//! (docs/internals/user-events.md#events-from-an-absence).
+//! (docs/internals/handlers.md#events-from-an-absence).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
