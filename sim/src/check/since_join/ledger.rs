@@ -221,7 +221,7 @@ impl Ledger {
         self.has_had_old_version = true;
         if kind == OldSnapshot::Serf {
             install.held.clear();
-            install.known_at_floor.clone_from(&install.known);
+            install.known_at_floor = install.known_with_waiting();
         }
     }
 
@@ -290,15 +290,23 @@ impl Ledger {
         install.known.extend(&peer.known);
         if is_new {
             install.known.insert(Fact::Join(number));
-            install.known_at_floor.clone_from(&install.known);
-            install
-                .known_at_floor
-                .extend(peer.waiting.iter().copied().map(Fact::Event));
+            install.known_at_floor = &install.known | &peer.known_with_waiting();
             install.has_run_old_version |= peer.settings.is_serf;
+
+            // Gossip may have reached the peer after it had written its reply.
+            let is_after_request = |fact: &Fact| match fact {
+                Fact::Event(event) => {
+                    let delivery = self.deliveries.get(&(peer.disk, *event));
+                    delivery.is_some_and(|delivery| delivery.at > dialled_at)
+                }
+                Fact::Join(_) => false,
+            };
+            let mut known_to_peer = peer.known.clone();
+            known_to_peer.retain(|fact| !is_after_request(fact));
             install.join = Some(Join {
                 at,
                 earliest: dialled_at,
-                known_to_peer: peer.known.clone(),
+                known_to_peer,
             });
         }
 
@@ -321,6 +329,12 @@ impl Ledger {
 }
 
 impl Install {
+    /// What it knows, and its own events that no peer may have yet. Its Lamport clock can be past all of them.
+    fn known_with_waiting(&self) -> BTreeSet<Fact> {
+        let waiting = self.waiting.iter().copied().map(Fact::Event);
+        self.known.iter().copied().chain(waiting).collect()
+    }
+
     fn is_moving(&self) -> bool {
         self.has_moved && self.join.is_none()
     }
