@@ -87,6 +87,9 @@ fn event(ltime: u64) -> Record {
         place: 0,
         name: "deploy".into(),
         payload: vec![b'x'; 100].into(),
+        stamp: 1_800_000_000_000 + ltime,
+        sender: Some("web-0001".into()),
+        ..SeenEvent::default()
     })
 }
 

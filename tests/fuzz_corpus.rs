@@ -129,7 +129,7 @@ fn seeds(target: &str) -> Vec<Vec<u8>> {
         "keyring" => keyrings(),
         "snapshot" => snapshots(),
         "log" => logs(),
-        "node" => lives(),
+        "node" => [lives(), seeds::stamped_events()].concat(),
         "dns" => questions(),
         "gateway" => seeds::gateway(),
         "tunnel" => seeds::tunnel(),

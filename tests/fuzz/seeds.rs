@@ -177,3 +177,22 @@ pub fn ranges() -> Vec<Vec<u8>> {
     ];
     fields.iter().map(|field| member_list(15..17, field)).collect()
 }
+
+/// Equal events with each kind of origin, which the target `node` gets before and after its first peer.
+pub fn stamped_events() -> Vec<Vec<u8>> {
+    let join = step(2, &member_list(0..2, &[]));
+    let event = |ltime, (sender, stamp)| step(0x81, &[ltime, sender, stamp]);
+    let origins = [(0, 0), (0, 200), (1, 0), (1, 128), (2, 255), (3, 1)];
+    let events = |ltime| origins.map(|origin| event(ltime, origin)).concat();
+    vec![
+        [events(1), join.clone(), events(2)].concat(),
+        [
+            join,
+            events(3),
+            step(7, b"\x03own"),
+            step(4, &[255, 255]),
+            events(2),
+        ]
+        .concat(),
+    ]
+}

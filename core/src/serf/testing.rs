@@ -13,10 +13,11 @@ use super::broadcasts::USER_MESSAGE_TYPE;
 use super::host_keys;
 use super::memory::{InMemoryStore, MemberRecord, PersistedState, Record};
 use super::{
-    Answer, Effect, Event, NodeConfig, Outgoing, Packet, QueryUpdateKind, Serf, SwimRequest, Tags, tags,
+    Answer, Effect, Event, NodeConfig, Outgoing, Packet, QueryUpdateKind, Serf, Startup, SwimRequest, Tags,
+    tags,
 };
 use crate::addr::RawAddr;
-use crate::swim::delegate::{Contact, Delegate, JoinId};
+use crate::swim::delegate::{Contact, Delegate, JoinId, JoinRequests};
 use crate::swim::members::{Facts, State};
 use crate::swim::profile::Profile;
 use crate::time::Time;
@@ -134,29 +135,40 @@ impl TestNode {
 
     /// Starts a node with the `lan` profile. Its outputs include those of the start.
     pub fn start(persisted: &PersistedState, configure: impl FnOnce(&mut NodeConfig)) -> TestNode {
+        TestNode::start_with(persisted, &Startup::default(), configure)
+    }
+
+    /// Like [`TestNode::start`], with what the driver knows about the start.
+    pub fn start_with(
+        persisted: &PersistedState,
+        startup: &Startup,
+        configure: impl FnOnce(&mut NodeConfig),
+    ) -> TestNode {
         let mut config = NodeConfig::new("me", addr_of("me"), Profile::builtin("lan").unwrap(), 1);
         config.records = true;
         configure(&mut config);
-        TestNode::start_at(START, persisted, config)
+        TestNode::start_at(START, persisted, startup, config)
     }
 
-    fn start_at(now: Time, persisted: &PersistedState, config: NodeConfig) -> TestNode {
+    fn start_at(now: Time, persisted: &PersistedState, startup: &Startup, config: NodeConfig) -> TestNode {
         let mut snapshot = InMemoryStore::default();
         let members = persisted.members.iter().cloned().map(Record::Member);
         let events = persisted.events.iter().cloned().map(Record::Event);
         let queries = persisted.queries.iter().copied().map(Record::Query);
-        for record in members.chain(events).chain(queries) {
+        let early = persisted.early_events.iter().cloned().map(Record::EarlyEvent);
+        let install = persisted.install.map(Record::Install);
+        for record in members.chain(events).chain(queries).chain(early).chain(install) {
             snapshot.apply(record);
         }
 
         let mut node = TestNode {
-            serf: Serf::new(config, 0, (*facts_of("me")).clone(), persisted, now),
+            serf: Serf::new(config, 0, (*facts_of("me")).clone(), persisted, startup, now),
             now,
             joins: VecDeque::new(),
             sent: Vec::new(),
             snapshot,
             lines: Vec::new(),
-            ignored: Vec::new(),
+            ignored: vec!["store: install"],
         };
 
         node.alive("me");
@@ -175,7 +187,10 @@ impl TestNode {
         for name in names {
             self.alive(name);
         }
-        self.push_pull(PushPullState::default());
+        self.push_pull(PushPullState {
+            status_ltimes: names.iter().map(|name| (*name, 0)).collect(),
+            ..PushPullState::default()
+        });
         self.take();
         self
     }
@@ -202,7 +217,8 @@ impl TestNode {
     /// The next run, which starts now from the snapshot.
     pub fn restart(&mut self) -> TestNode {
         let persisted = self.stored();
-        TestNode::start_at(self.now, &persisted, self.serf.config().clone()).ignoring(&self.ignored)
+        let config = self.serf.config().clone();
+        TestNode::start_at(self.now, &persisted, &Startup::default(), config).ignoring(&self.ignored)
     }
 
     /// The SWIM layer reports a member as alive. Returns true if the member has to answer a ping first.
@@ -260,13 +276,13 @@ impl TestNode {
     /// Merges the state of a peer that reports no failures, as Serf does.
     pub fn push_pull(&mut self, state: PushPullState<'_>) {
         let state = encode(&SerfMessage::PushPull(state));
-        self.serf.merge_state(self.now, &state, false);
+        self.serf.merge_state(self.now, &state, JoinRequests::default());
     }
 
     pub fn push_pull_with_failures(&mut self, failures: &[WireFailure<'_>]) {
         let mut state = encode(&SerfMessage::PushPull(PushPullState::default()));
         add_failures(failures.to_vec(), &mut state);
-        self.serf.merge_state(self.now, &state, false);
+        self.serf.merge_state(self.now, &state, JoinRequests::default());
     }
 
     /// The last query or retry that the node has sent.
@@ -458,19 +474,14 @@ impl TestNode {
                 to,
                 relay: Some(relay),
             } => format!("fallback for {to}: {}", describe_message(&relay[1..])),
-            SwimRequest::Join {
-                id,
-                targets,
-                ignore_old,
-            } => {
+            SwimRequest::Join { id, targets } => {
                 let contacts = targets.iter().map(|contact| match &contact.name {
                     Some(name) => format!("{name}@{}", name_of(contact.addr)),
                     None => name_of(contact.addr),
                 });
                 let contacts = contacts.collect::<Vec<_>>().join(" ");
                 self.joins.push_back((id, targets));
-                let suffix = if ignore_old { ", skipping old events" } else { "" };
-                format!("dial {contacts}{suffix}")
+                format!("dial {contacts}")
             }
         })
     }
@@ -491,8 +502,11 @@ impl TestNode {
             Record::ForgetQueries(ltime) => format!("store: forget queries {ltime}"),
             Record::EarlyEvent(event) => format!("store: early event {}", event.number),
             Record::ForgetEarlyEvent(number) => format!("store: forget early event {number}"),
+            Record::Install(_) => "store: install".to_owned(),
         };
         self.snapshot.apply(record);
+        // The node ends each batch of records with that of its install.
+        self.snapshot.apply(self.serf.install_record(self.now));
         line
     }
 }

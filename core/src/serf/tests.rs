@@ -7,17 +7,17 @@ mod restart;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::memory::SeenEvent;
+use super::memory::{InstallRecord, SeenEvent};
 use super::*;
 use crate::addr::RawAddr;
-use crate::swim::delegate::Delegate;
+use crate::swim::delegate::{Delegate, JoinRequests};
 use crate::swim::members::State;
 use crate::swim::packet::PacketBuilder;
 use crate::swim::profile::Profile;
 use crate::swim::queue::MessageSelection;
 use crate::swim::testing::{alive, start};
 use crate::wire::message::{Dead, Message};
-use crate::wire::{JoinIntent, LeaveIntent, PushPullState, Query, SerfMessage, UserEvent};
+use crate::wire::{JoinIntent, LeaveIntent, PushPullState, Query, RingEvent, SerfMessage, UserEvent};
 
 /// The time at which each test node starts.
 pub(super) const NOW: Time = Time::from_nanos(100);
@@ -61,11 +61,23 @@ pub(super) fn node_with_window(persisted: &PersistedState, window: u64) -> Serf 
         records: true,
         ..NodeConfig::new("me", me.socket(), profile, 1)
     };
-    Serf::new(config, 0, (*me).clone(), persisted, NOW)
+    Serf::new(config, 0, (*me).clone(), persisted, &Startup::default(), NOW)
+}
+
+/// A founding member of a cluster, which skips no events.
+pub(super) fn founder(window: u64) -> Serf {
+    let mut serf = node_with_window(&PersistedState::default(), window);
+    serf.events.assume_joined(NOW);
+    serf
 }
 
 fn new_node() -> Serf {
-    restarted(&PersistedState::default())
+    founder(WINDOW)
+}
+
+/// The stored install of a [`founder`].
+pub(super) fn founders_install() -> Option<InstallRecord> {
+    Some(new_node().events.install_record(NOW))
 }
 
 /// A restarted node with event clock 5, which holds user events until it has fetched the missed ones.
@@ -77,6 +89,7 @@ pub(super) fn catching_up_node() -> Serf {
     };
     let persisted = PersistedState {
         marks,
+        install: founders_install(),
         ..PersistedState::default()
     };
     node_with_window(&persisted, 8192)
@@ -100,12 +113,11 @@ pub(super) fn gossip(serf: &mut Serf, message: SerfMessage<'_>) -> bool {
 }
 
 pub(super) fn event(ltime: u64) -> SerfMessage<'static> {
-    let (name, payload, coalesce) = ("deploy", &b"v2"[..], false);
     SerfMessage::UserEvent(UserEvent {
         ltime,
-        name,
-        payload,
-        coalesce,
+        name: "deploy",
+        payload: b"v2",
+        ..UserEvent::default()
     })
 }
 
@@ -146,22 +158,34 @@ fn push_pull_with_leave(serf: &mut Serf, node: &str, ltime: u64) {
         left_members: vec![node],
         ..PushPullState::default()
     };
-    serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state)), false);
+    serf.merge_state(
+        NOW,
+        &encoded(SerfMessage::PushPull(state)),
+        JoinRequests::default(),
+    );
 }
 
 /// Delivers a push/pull with one user event for each of these Lamport times.
 pub(super) fn push_pull(serf: &mut Serf, ltimes: &[u64]) {
-    let (name, payload) = ("deploy", &b"v2"[..]);
     let slot = |&ltime| {
-        let events = vec![crate::wire::RingEvent { name, payload }];
+        let events = vec![RingEvent {
+            name: "deploy",
+            payload: b"v2",
+            ..RingEvent::default()
+        }];
         Some(crate::wire::UserEvents { ltime, events })
     };
     let state = PushPullState {
+        status_ltimes: vec![("peer", 0)],
         event_ltime: ltimes.iter().max().map_or(0, |last| last + 1),
         events: ltimes.iter().map(slot).collect(),
         ..PushPullState::default()
     };
-    serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state)), false);
+    serf.merge_state(
+        NOW,
+        &encoded(SerfMessage::PushPull(state)),
+        JoinRequests::default(),
+    );
 }
 
 fn effects(serf: &mut Serf) -> Vec<Effect> {
@@ -312,7 +336,7 @@ fn a_peer_reported_failure_stays_in_the_snapshot_after_redialling_stops() {
     crate::wire::add_failures(vec![failure], &mut state);
     let now = NOW + Duration::from_secs(5);
     serf.member_joined(now, &facts("me"), true);
-    serf.merge_state(now, &state, false);
+    serf.merge_state(now, &state, JoinRequests::default());
     assert_eq!(
         (
             serf.members.lost_members().count(),

@@ -101,7 +101,7 @@ impl TestNode {
     /// Starts a join with targets of any name.
     pub fn join(&mut self, id: u64, targets: &[SocketAddr]) {
         let targets = targets.iter().map(|&addr| Contact { addr, name: None }).collect();
-        self.with(|swim, cx| swim.join(cx, JoinId(id), targets, false));
+        self.with(|swim, cx| swim.join(cx, JoinId(id), targets));
     }
 
     pub fn receive(&mut self, from: SocketAddr, message: &Message<'_>) {

@@ -321,6 +321,7 @@ fn hash_node(key: u64, node: &PushNodeState<'_>) -> WordHash {
 mod tests {
     use super::*;
     use crate::wire::RingEvent;
+    use crate::wire::previous::Previous;
 
     const NODE: PushNodeState<'static> = PushNodeState {
         name: "web1",
@@ -346,7 +347,11 @@ mod tests {
             ..Contents::default()
         };
         contents.add_member(NODE, 7);
-        let events = ["a", "b"].map(|name| RingEvent { name, payload: b"x" });
+        let events = ["a", "b"].map(|name| RingEvent {
+            name,
+            payload: b"x",
+            ..RingEvent::default()
+        });
         let (ltime, events) = (9, events.to_vec());
         contents.serf.events.push(Some(UserEvents { ltime, events }));
         let layout = Layout::fitting(&contents);
@@ -408,6 +413,59 @@ mod tests {
             let pairs = digests(change).into_iter().zip(digests(|_| {}));
             assert_eq!(pairs.filter(|(new, old)| new != old).count(), 1, "row {row}");
         }
+    }
+
+    #[test]
+    fn digests_cover_a_senders_stamp_but_no_guess() {
+        fn set_origin(contents: &mut Contents<'static>, sender: &'static str, stamp: u64) {
+            let event = &mut contents.serf.events[0].as_mut().unwrap().events[0];
+            event.sender = sender;
+            event.stamp = stamp;
+        }
+        assert_eq!(digests(|it| set_origin(it, "", 5)), digests(|_| {}));
+        assert_ne!(
+            digests(|it| set_origin(it, "web1", 5)),
+            digests(|it| set_origin(it, "web1", 6))
+        );
+    }
+
+    #[test]
+    fn filtered_events_keep_their_own_predecessors() {
+        let event = |(name, sender, stamp)| RingEvent {
+            name,
+            sender,
+            stamp,
+            payload: b"",
+        };
+        let events = [("old", "web1", 50), ("guess", "", 60), ("new", "web1", 51)].map(event);
+        let slot = |ltime, events: &[RingEvent<'static>]| {
+            Some(UserEvents {
+                ltime,
+                events: events.to_vec(),
+            })
+        };
+        let link = |index: usize| Previous::naming(1, events[index].name, b"");
+        let mut contents = Contents::default();
+        contents.serf.events = vec![
+            slot(3, &events[..2]),
+            slot(4, &events),
+            slot(5, &events[..1]),
+            slot(6, &[]),
+        ];
+        for (ltime, index) in [(3, 0), (4, 0), (4, 2), (5, 0)] {
+            contents.predecessors.insert(ltime, index, link(index));
+        }
+
+        contents.filter_events(EventFilter { floor: 5, since: 50 });
+
+        assert_eq!(
+            contents.serf.events,
+            [slot(4, &events[2..]), slot(5, &events[..1]), slot(6, &[])]
+        );
+        let mut predecessors = Predecessors::default();
+        predecessors.insert(4, 0, link(2));
+        predecessors.insert(5, 0, link(0));
+        assert_eq!(contents.predecessors, predecessors);
     }
 
     #[test]

@@ -160,7 +160,12 @@ mod tests {
     /// A state with the events "a" and "b" at each of these Lamport times.
     fn state_with(ltimes: &[u64]) -> (PushPullState<'static>, Vec<u8>) {
         let slot = |&ltime| {
-            let events = ["a", "b"].map(|name| RingEvent { name, payload: b"" }).to_vec();
+            let events = ["a", "b"]
+                .map(|name| RingEvent {
+                    name,
+                    ..RingEvent::default()
+                })
+                .to_vec();
             Some(UserEvents { ltime, events })
         };
         let state = PushPullState {

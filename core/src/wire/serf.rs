@@ -372,7 +372,17 @@ mod tests {
             name: "restart",
             payload: b"",
             coalesce: true,
+            ..UserEvent::default()
         };
+        let stamped = UserEvent {
+            sender: "a",
+            stamp: 7,
+            ..event
+        };
+        assert_eq!(
+            encoded(SerfMessage::UserEvent(stamped)),
+            b"\x03\x86\xa2CC\xc3\xa5LTime\x02\xa4Name\xa7restart\xa7Payload\xc0\xa1S\xa1a\xa1T\x07"
+        );
         assert_eq!(
             encoded(SerfMessage::UserEvent(event)),
             b"\x03\x84\xa2CC\xc3\xa5LTime\x02\xa4Name\xa7restart\xa7Payload\xc0"

@@ -286,7 +286,11 @@ mod tests {
             Some(UserEvents {
                 ltime: 1,
                 events: [("a", &b"x"[..]), ("b", b"")]
-                    .map(|(name, payload)| RingEvent { name, payload })
+                    .map(|(name, payload)| RingEvent {
+                        name,
+                        payload,
+                        ..RingEvent::default()
+                    })
                     .to_vec(),
             }),
             None,
@@ -363,7 +367,14 @@ mod tests {
             [slot, event, b"\x81\xa4Name\xa2ok\xa5LTime\x07"].concat()
         };
         let (name, payload) = ("ok", &b""[..]);
-        let (ltime, events) = (7, vec![RingEvent { name, payload }]);
+        let (ltime, events) = (
+            7,
+            vec![RingEvent {
+                name,
+                payload,
+                ..RingEvent::default()
+            }],
+        );
         let latin1 = with(b"\x82\xa4Name\xa4caf\xe9\xa7Payload\xa1x");
         assert_eq!(
             state(&latin1).unwrap().events,

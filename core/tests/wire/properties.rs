@@ -82,7 +82,9 @@ fn indirect_ping() -> impl Strategy<Value = IndirectPing<'static>> {
 }
 
 fn ack() -> impl Strategy<Value = Ack<'static>> {
-    (any::<u32>(), bytes(), bytes(), any::<u32>()).prop_map(|(seq_no, payload, digest, turn)| Ack {
+    let fields = (any::<u32>(), bytes(), bytes(), any::<u32>(), maybe(any::<u64>()));
+    fields.prop_map(|(seq_no, payload, digest, turn, cluster_time)| Ack {
+        cluster_time,
         turn,
         seq_no,
         payload,
@@ -188,8 +190,26 @@ fn query() -> impl Strategy<Value = Query<'static>> {
         })
 }
 
+fn user_event() -> impl Strategy<Value = UserEvent<'static>> {
+    let origin = (maybe(name()), maybe(any::<u64>()));
+    let fields = (any::<u64>(), text(), bytes(), any::<bool>(), origin);
+    fields.prop_map(|(ltime, name, payload, coalesce, (sender, stamp))| UserEvent {
+        ltime,
+        name,
+        payload,
+        coalesce,
+        sender,
+        stamp,
+    })
+}
+
 fn slot() -> impl Strategy<Value = Option<UserEvents<'static>>> {
-    let event = (text(), bytes()).prop_map(|(name, payload)| RingEvent { name, payload });
+    let event = user_event().prop_map(|event| RingEvent {
+        name: event.name,
+        payload: event.payload,
+        sender: event.sender,
+        stamp: event.stamp,
+    });
     let slot = (any::<u64>(), vec(event, 0..4));
     proptest::option::of(slot.prop_map(|(ltime, events)| UserEvents { ltime, events }))
 }
@@ -267,14 +287,7 @@ fn serf_message() -> impl Strategy<Value = SerfMessage<'static>> {
         )),
         (any::<u64>(), name()).prop_map(|(ltime, node)| SerfMessage::Join(JoinIntent { ltime, node })),
         push_pull_state().prop_map(SerfMessage::PushPull),
-        (any::<u64>(), text(), bytes(), any::<bool>()).prop_map(|(ltime, name, payload, coalesce)| {
-            SerfMessage::UserEvent(UserEvent {
-                ltime,
-                name,
-                payload,
-                coalesce,
-            })
-        }),
+        user_event().prop_map(SerfMessage::UserEvent),
         query().prop_map(SerfMessage::Query),
         (any::<u64>(), any::<u32>(), name(), any::<u32>(), bytes()).prop_map(
             |(ltime, id, from, flags, payload)| {

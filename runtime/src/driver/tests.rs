@@ -192,7 +192,7 @@ fn user_event_datagram(name: &str, payload: &[u8]) -> Vec<u8> {
         ltime: 1,
         name,
         payload,
-        coalesce: false,
+        ..UserEvent::default()
     })
     .encode(&mut plain);
     plain

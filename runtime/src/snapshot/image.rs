@@ -269,6 +269,7 @@ mod tests {
             place: 0,
             name: "deploy".into(),
             payload: [].into(),
+            ..SeenEvent::default()
         }));
         let mut image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
         assert_eq!(image.persisted_state(Time::ZERO).1, 0);
@@ -296,6 +297,7 @@ mod tests {
             place: 0,
             name: "deploy".into(),
             payload: vec![0; 9_000].into(),
+            ..SeenEvent::default()
         }));
         let mut image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
 

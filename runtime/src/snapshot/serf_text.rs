@@ -625,6 +625,7 @@ mod tests {
             place: 0,
             name: "e".into(),
             payload: Box::default(),
+            ..SeenEvent::default()
         };
         let marks = Marks {
             event: 70,

@@ -17,7 +17,11 @@ fn first_run(path: &Path) {
     run_as(
         path,
         "a",
-        &[Record::Member(member("peer", 3)), Record::Event(event(1, 0, 4))],
+        &[
+            Record::Member(member("peer", 3)),
+            Record::Event(event(1, 0, 4)),
+            Record::Install(install(1)),
+        ],
     );
 }
 
@@ -42,7 +46,8 @@ fn a_name_gets_its_members_and_identity_back_only_if_no_event_was_handled_meanwh
             ],
             [is_restored; 4]
         );
-        assert_eq!(loaded.memory.events.len(), 1 + records.len());
+        assert_eq!(loaded.memory.events.len(), usize::from(is_restored));
+        assert_eq!(loaded.memory.install == Some(install(1)), is_restored);
     }
 }
 

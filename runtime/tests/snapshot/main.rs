@@ -16,7 +16,8 @@ use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP};
 use fyrd_core::node::StoreStatus;
 use fyrd_core::node::memory::{
-    Commit, EarlyEvent, InMemoryStore, Marks, MemberRecord, PersistedState, Record, SeenEvent,
+    Commit, EarlyEvent, EventRole, InMemoryStore, InstallRecord, Marks, MemberRecord, PersistedState, Record,
+    SeenEvent,
 };
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::serf::lamport::{MAX_LTIME, MAX_LTIME_STEP};
@@ -36,6 +37,13 @@ const LOG_FILE: &str = "essence-1";
 
 /// A fixed time that is earlier than the system clock.
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
+
+const ROLES: [EventRole; 4] = [
+    EventRole::Received,
+    EventRole::Withheld,
+    EventRole::Sent,
+    EventRole::SentUnhandled,
+];
 
 fn settings(path: &Path) -> SnapshotConfig {
     SnapshotConfig::new(path, "a")
@@ -84,6 +92,9 @@ fn event(ltime: u64, place: u32, bytes: usize) -> SeenEvent {
         place,
         name: format!("deploy-{ltime}").into(),
         payload: vec![ltime as u8; bytes].into(),
+        stamp: 1000 + u64::from(place),
+        sender: (bytes > 0).then(|| "web1".into()),
+        role: ROLES[(ltime % 4) as usize],
     }
 }
 
@@ -150,6 +161,7 @@ fn early_event(number: u64, payload_len: usize) -> EarlyEvent {
         number,
         name: "deploy".to_owned(),
         payload: vec![7; payload_len],
+        stamp: 2000 + payload_len as u64,
         coalesce: true,
         is_handled: false,
     }
@@ -203,12 +215,95 @@ fn a_restart_restores_the_recorded_state() {
             events: vec![event(5, 0, 0), event(5, 1, 100)],
             queries: vec![(9, 2)],
             early_events: vec![early_event(1, 10)],
+            install: None,
         };
         assert_eq!(loaded.warnings, [] as [&str; 0]);
         assert_eq!(sorted(loaded.memory), expected);
         assert!(!loaded.left);
         assert_eq!(recorder.watch().status().durable, marks(20));
         finish(recorder).await;
+    });
+}
+
+fn install(floor: u64) -> InstallRecord {
+    InstallRecord {
+        time: 900,
+        recorded_at: NOW,
+        since: Some(500),
+        floor,
+        trusts_floor: true,
+        keeps_all_events: false,
+        founded: [100, 200, 300, 400].into_iter().collect(),
+        last_contact: 800,
+        seeds_hash: u64::MAX,
+        is_in_doubt: true,
+        first_doubt: Default::default(),
+    }
+}
+
+#[test]
+fn the_last_install_record_and_the_origins_of_events_survive_restarts() {
+    let (_directory, path) = temp_snapshot_path();
+    let events = Vec::from_iter((4..8).map(|ltime| event(ltime, 0, 10)));
+    block_on(async {
+        let (_, mut recorder) = open(&path);
+        recorder.note(Record::Install(install(6)));
+        recorder.note(Record::Event(SeenEvent {
+            sender: None,
+            stamp: 1,
+            ..event(4, 0, 10)
+        }));
+        commit_and_flush(&mut recorder, marks(8)).await;
+        recorder.note(Record::Install(install(7)));
+        for event in &events {
+            recorder.note(Record::Event(event.clone()));
+        }
+        commit_and_flush(&mut recorder, marks(8)).await;
+        finish(recorder).await;
+
+        // The runs in between commit no install record.
+        for _ in 0..2 {
+            let (loaded, mut recorder) = open(&path);
+            assert_eq!(loaded.warnings, [] as [&str; 0]);
+            assert!(loaded.last_write.is_some());
+            let stored = sorted(loaded.memory);
+            assert_eq!((stored.install, stored.marks), (Some(install(7)), marks(8)));
+            assert_eq!(stored.events, events);
+            commit_and_flush(&mut recorder, marks(8)).await;
+            finish(recorder).await;
+        }
+    });
+}
+
+#[test]
+fn a_cloned_snapshot_becomes_a_new_install_that_keeps_only_the_times() {
+    let (_directory, path) = temp_snapshot_path();
+    block_on(async {
+        let (_, mut recorder) = open(&path);
+        recorder.note(Record::Install(install(7)));
+        recorder.note(Record::Event(event(7, 0, 10)));
+        recorder.note(Record::EarlyEvent(early_event(0, 10)));
+        commit_and_flush(&mut recorder, marks(8)).await;
+        finish(recorder).await;
+
+        let expected = InstallRecord {
+            time: 900,
+            recorded_at: NOW,
+            last_contact: 800,
+            ..InstallRecord::default()
+        };
+        for is_foreign in [true, false] {
+            let (loaded, recorder) = snapshot::open(SnapshotConfig::new(&path, "clone"), NOW).unwrap();
+            assert_eq!(
+                (loaded.is_foreign, loaded.memory.install),
+                (is_foreign, Some(expected))
+            );
+            assert_eq!(
+                (loaded.memory.events, loaded.memory.early_events),
+                (vec![], vec![])
+            );
+            finish(recorder).await;
+        }
     });
 }
 
@@ -461,8 +556,8 @@ fn members_are_kept_after_a_leave_until_a_new_peer_is_recorded() {
         commit_and_flush(&mut recorder, marks(13)).await;
         assert_eq!(
             recorder.watch().status().records,
-            3,
-            "a member, an event and a query"
+            4,
+            "a member, an event, its origin and a query"
         );
         finish(recorder).await;
         let contents = snapshot::read(&killed).unwrap();
@@ -543,7 +638,7 @@ fn clocks_beyond_the_protocol_limit_are_restored() {
         members: vec![peer],
         events: vec![seen],
         queries: vec![(far, 1)],
-        early_events: Vec::new(),
+        ..PersistedState::default()
     };
     assert_eq!(loaded.memory, expected);
     block_on(finish(recorder));
@@ -612,7 +707,7 @@ fn write_history(path: &Path) -> Vec<PersistedState> {
 /// Hosts that are cloned from an image with a snapshot in it have other names, and must not join the old
 /// cluster.
 #[test]
-fn a_cloned_snapshot_restores_clocks_but_not_members() {
+fn a_cloned_snapshot_restores_clocks_but_no_members_or_events() {
     let (_directory, path) = temp_snapshot_path();
     let other = |node: &str| SnapshotConfig {
         node: node.to_owned(),
@@ -629,10 +724,7 @@ fn a_cloned_snapshot_restores_clocks_but_not_members() {
 
         let (loaded, recorder) = snapshot::open(other("clone"), NOW).unwrap();
         assert_eq!(loaded.memory.members, []);
-        assert_eq!(
-            (loaded.memory.marks, loaded.memory.events),
-            (marks(10), vec![event(5, 0, 1)])
-        );
+        assert_eq!((loaded.memory.marks, loaded.memory.events), (marks(10), vec![]));
         let [warning] = &loaded.warnings[..] else {
             panic!("{:?}", loaded.warnings)
         };

@@ -16,8 +16,8 @@ use fyrd_core::serf::{Command, JoinTarget, LookedUp, Outgoing, Packet, QueryPara
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
 use fyrd_core::wire::{
-    Ack, PushNodeState, PushPull, PushPullState, RingEvent, STREAM_MESSAGE_MAX, Scratch, SerfMessage,
-    StreamMessage, UserEvents, decode_datagram, decode_stream,
+    Ack, Message, PushNodeState, PushPull, PushPullState, RingEvent, STREAM_MESSAGE_MAX, Scratch,
+    SerfMessage, StreamMessage, UserEvent, UserEvents, decode_datagram, decode_stream,
 };
 use fyrd_keys::{Cipher, Key, Keyring};
 
@@ -112,7 +112,7 @@ pub fn ranges(input: &[u8]) {
     };
     let ack = Ack {
         seq_no: offer.seq_no,
-        payload: b"R",
+        payload: b"S",
         ..Ack::default()
     };
     bench.end_exchange(&super::encoded(|out| ack.encode(out)));
@@ -125,7 +125,7 @@ pub fn ranges(input: &[u8]) {
     bench.restart();
 }
 
-/// A push/pull with these hosts and an event. `ranges` is the encoded value of the field `Ranges`, or empty.
+/// A push/pull with these hosts, an install and a stamped event. `ranges` is the encoded value of the field `Sums`, or empty.
 pub fn member_list(hosts: Range<u8>, ranges: &[u8]) -> Vec<u8> {
     let hosts: Vec<_> = hosts.map(|host| (format!("n{host}"), [10, 0, 1, host])).collect();
     let nodes = hosts.iter().map(|(name, addr)| PushNodeState {
@@ -137,18 +137,24 @@ pub fn member_list(hosts: Range<u8>, ranges: &[u8]) -> Vec<u8> {
         state: 0,
         vsn: &[1, 5, 2, 2, 5, 5],
     });
-    let (name, payload) = ("deploy", &b"1"[..]);
-    let events = vec![RingEvent { name, payload }];
+    let events = vec![RingEvent {
+        name: "deploy",
+        payload: b"1",
+        sender: "n0",
+        stamp: 2000,
+    }];
     let state = PushPullState {
         status_ltimes: hosts.iter().map(|(name, _)| (name.as_str(), 1)).collect(),
         events: vec![Some(UserEvents { ltime: 1, events })],
         ..PushPullState::default()
     };
     let mut state = super::encoded(|out| SerfMessage::PushPull(state).encode(out));
+    // The map's header has the number of its fields.
+    state[1] += 1;
+    state.extend(b"\xa7Install\x83\xa7Founded\x91\x07\xa6Synced\xc3\xa4Time\xcd\x03\xe8");
     if !ranges.is_empty() {
-        // The map's header has the number of its fields.
         state[1] += 1;
-        state.extend([b"\xa6Ranges", ranges].concat());
+        state.extend([b"\xa4Sums", ranges].concat());
     }
     let list = PushPull {
         nodes: nodes.collect(),
@@ -184,15 +190,8 @@ impl Bench {
         self.steps += 1;
         let from: SocketAddr = ([10, 0, 0, opcode], 7946).into();
         match opcode % 8 {
-            0 | 1 => {
-                let mut scratch = Scratch::default();
-                let Ok(datagram) = decode_datagram(content, &mut scratch) else {
-                    return;
-                };
-                self.node
-                    .handle_datagram(self.now, from, 1400, &datagram.messages);
-                self.drain();
-            }
+            1 if opcode & 0x80 != 0 => self.gossip_event(from, content),
+            0 | 1 => self.receive_datagram(from, content),
             STREAM => {
                 let mut scratch = Vec::new();
                 let Ok(message) = decode_stream(content, &mut scratch, STREAM_MESSAGE_MAX) else {
@@ -211,6 +210,35 @@ impl Bench {
             6 => self.dial(content),
             _ => self.command(content),
         }
+    }
+
+    /// Gossips an event whose Lamport time, sender and stamp are one byte each, so that mutations often yield equal events.
+    /// The stamp is a part of twice the node's time.
+    fn gossip_event(&mut self, from: SocketAddr, content: &[u8]) {
+        let Some((&[ltime, sender, stamp], payload)) = content.split_first_chunk() else {
+            return;
+        };
+        let event = SerfMessage::UserEvent(UserEvent {
+            ltime: ltime.into(),
+            name: "deploy",
+            payload: &payload[..payload.len().min(512)],
+            coalesce: sender & 0x80 != 0,
+            sender: ["", "n0", "n1", "self"][usize::from(sender % 4)],
+            stamp: self.now.as_nanos() / 1_000_000 * u64::from(stamp) / 128,
+        });
+        let event = super::encoded(|out| event.encode(out));
+        let datagram = super::encoded(|out| Message::User(&event).encode(out));
+        self.receive_datagram(from, &datagram);
+    }
+
+    fn receive_datagram(&mut self, from: SocketAddr, plain: &[u8]) {
+        let mut scratch = Scratch::default();
+        let Ok(datagram) = decode_datagram(plain, &mut scratch) else {
+            return;
+        };
+        self.node
+            .handle_datagram(self.now, from, 1400, &datagram.messages);
+        self.drain();
     }
 
     /// Ends the oldest exchange, with what the peer has said, or without.
@@ -385,8 +413,6 @@ impl Bench {
         assert!(self.node.stats().health_score <= 8);
 
         let marks = self.node.marks();
-        // A node that finds its cluster lowers the floor.
-        self.marks.event_floor = 0;
         assert!(marks.cover(&self.marks), "{:?}, then {marks:?}", self.marks);
         self.marks = marks;
         self.defers |= members.len() > FIRST_PEERS;

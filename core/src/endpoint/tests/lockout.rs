@@ -173,18 +173,16 @@ fn a_guest_without_a_port_tries_its_gateway_and_joins_at_once() {
 }
 
 #[test]
-fn the_join_skips_earlier_events_only_at_the_first_contact_of_a_run() {
+fn the_join_skips_earlier_events_only_at_the_first_contact_of_an_install() {
     let event = |name: &str| Command::UserEvent {
         name: name.into(),
         payload: Vec::new(),
         coalesce: false,
     };
     for had_contact in [false, true] {
-        let mut network = Network::new([
-            config(1),
-            knowing_host_1_as("gone"),
-            config(3).with_keyring(ring(OTHER_KEY)),
-        ]);
+        let mut new_install = knowing_host_1_as("gone");
+        new_install.node.memory.install = Some(Default::default());
+        let mut network = Network::new([config(1), new_install, config(3).with_keyring(ring(OTHER_KEY))]);
         if had_contact {
             network.join(2, 3);
         }

@@ -25,6 +25,7 @@ fn invalid_gossip_and_push_pulls_are_counted_as_refused() {
     let key_request = encode(&SerfMessage::KeyRequest(KeyRequest { key: b"k1" }));
 
     let mut node = TestNode::new();
+    node.serf.events.assume_joined(node.now);
     let marks = node.serf.snapshot_clocks();
 
     for state in [
@@ -34,7 +35,7 @@ fn invalid_gossip_and_push_pulls_are_counted_as_refused() {
         join,
         vec![99],
     ] {
-        node.serf.merge_state(node.now, &state, false);
+        node.serf.merge_state(node.now, &state, JoinRequests::default());
     }
     for message in [state(5, 5, 5), key_request, far_ahead, vec![99]] {
         node.serf.user_message(node.now, &message);
@@ -121,10 +122,11 @@ fn a_node_with_a_prebuilt_member_list_counts_as_joined() {
     node.serf.install_members(&members);
     assert_eq!(node.members(), "a alive");
     assert!(node.serf.stats().has_merged);
+    node.wait(secs(60));
     node.push_pull(PushPullState {
         status_ltimes: vec![("a", 0)],
         event_ltime: 9,
         ..PushPullState::default()
     });
-    assert_eq!((node.serf.event_floor(), node.serf.fetched_before()), (0, 0));
+    assert_eq!((node.serf.events.floor(), node.serf.fetched_before()), (0, 0));
 }

@@ -2,22 +2,25 @@
 
 mod catch_up;
 mod delivery;
-mod joins;
+mod installs;
+mod moves;
 mod receiving;
 mod sending;
 
 use std::time::Duration;
 
 use super::*;
-use crate::serf::Outgoing;
-use crate::serf::tests::{NOW, delivered_ltimes, encoded, event, facts, gossip, node_with_window};
-use crate::serf::{Effect, Event, Serf};
-use crate::swim::delegate::Delegate;
-use crate::wire::{PushPullState, RingEvent, SerfMessage, UserEvents as WireSlot};
+use crate::serf::memory::SeenEvent;
+use crate::serf::testing::{START, TestNode, secs};
+use crate::serf::tests::{NOW, delivered_ltimes, encoded, event, facts, founder, gossip};
+use crate::serf::{CommandId, Effect, Event, Outgoing, Serf};
+use crate::swim::delegate::{Delegate, JoinRequests};
+use crate::wire::previous::Previous;
+use crate::wire::{PushPullState, RingEvent, SerfMessage, UserEvent, UserEvents as WireSlot};
 
-/// A node that starts without a snapshot.
+/// A member of a cluster that has had no events.
 fn fresh_node() -> Serf {
-    node_with_window(&PersistedState::default(), 8192)
+    founder(8192)
 }
 
 fn at_millis(millis: u64) -> Time {
@@ -34,6 +37,7 @@ fn user_event<'a>(ltime: u64, name: &'a str, payload: &'a [u8], coalesce: bool) 
         name,
         payload,
         coalesce,
+        ..UserEvent::default()
     })
 }
 
@@ -48,4 +52,15 @@ fn coalescing_flags(serf: &mut Serf) -> Vec<bool> {
         }
     }
     flags
+}
+
+/// The event "new". Without a sender, its stamp is a guess.
+fn stamped(ltime: u64, sender: &str, stamp: u64) -> SerfMessage<'_> {
+    SerfMessage::UserEvent(UserEvent {
+        ltime,
+        name: "new",
+        sender,
+        stamp,
+        ..UserEvent::default()
+    })
 }

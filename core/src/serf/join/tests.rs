@@ -131,7 +131,7 @@ fn a_join_command_broadcasts_a_join_intent_only_on_success() {
     let mut node = lone_node();
     node.serf.join(CommandId(1), targets(&["a", "b"]), true);
     node.serf.join(CommandId(2), targets(&["c"]), false);
-    node.expect(&["dial a b, skipping old events", "dial c"]);
+    node.expect(&["dial a b", "dial c"]);
     fail(&mut node, OTHER_KEY);
     node.expect(&["joined 0, 2 failed"]);
     assert_eq!(refusal(&node), None, "the user may have named another cluster");

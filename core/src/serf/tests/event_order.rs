@@ -16,7 +16,7 @@ fn events_after_a_gap_stay_buffered_until_a_push_pull_fills_the_gap() {
 #[test]
 fn the_timeout_for_a_missing_event_starts_when_a_later_one_arrives() {
     let after = |seconds| NOW + Duration::from_secs(seconds);
-    let mut serf = node_with_window(&PersistedState::default(), 8192);
+    let mut serf = founder(8192);
 
     for (second, arrives, delivered) in [
         (0, Some(2), &[][..]),
@@ -37,11 +37,12 @@ fn the_timeout_for_a_missing_event_starts_when_a_later_one_arrives() {
     assert_eq!(serf.late_events(), 1);
 }
 
-/// Nor is it written to the snapshot before its delivery.
+/// That holds once the join is over. Nor is the buffered event written to the snapshot before its delivery.
 #[test]
 fn a_buffered_out_of_order_event_does_not_delay_local_events() {
-    let mut serf = node_with_window(&PersistedState::default(), 8192);
-    assert!(gossip(&mut serf, event(2)));
+    let mut serf = founder(8192);
+    serf.cx.now = NOW + Duration::from_secs(60);
+    serf.user_message(serf.cx.now, &encoded(event(2)));
     serf.record_everything();
     assert_eq!(records(&mut serf), []);
     assert_eq!(serf.user_event("own", b"", false), Ok(()));
@@ -95,7 +96,7 @@ fn buffered_events_are_delivered_when_the_reorder_buffer_exceeds_its_size_limit(
             ltime,
             name: "deploy",
             payload: &payload,
-            coalesce: false,
+            ..UserEvent::default()
         })
     };
     let mut serf = catching_up_node();

@@ -10,6 +10,8 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
         place: 0,
         name: "deploy".into(),
         payload: b"v2"[..].into(),
+        stamp: 1,
+        ..SeenEvent::default()
     };
     let persisted = PersistedState {
         marks: Marks {
@@ -19,6 +21,7 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
         },
         events: (1..=WINDOW + 1).rev().map(seen).collect(),
         queries: (1..=WINDOW + 1).rev().map(|ltime| (ltime, 9)).collect(),
+        install: founders_install(),
         ..PersistedState::default()
     };
 
@@ -32,6 +35,7 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
         assert!(!gossip(&mut serf, query(ltime, 9)), "query {ltime}");
     }
 
+    records(&mut serf);
     serf.record_everything();
     let mut held = records(&mut serf);
     held.sort_by_key(|record| match record {
@@ -48,7 +52,7 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
 
 #[test]
 fn a_restarted_node_ignores_events_older_than_the_512_in_its_snapshot() {
-    let mut serf = node_with_window(&PersistedState::default(), 8192);
+    let mut serf = founder(8192);
     let mut store = memory::InMemoryStore::default();
     for ltime in (1..=2000).filter(|ltime| *ltime != 1000) {
         gossip(&mut serf, event(ltime));
@@ -58,6 +62,7 @@ fn a_restarted_node_ignores_events_older_than_the_512_in_its_snapshot() {
     records(&mut serf)
         .into_iter()
         .for_each(|record| store.apply(record));
+    store.apply(serf.install_record(NOW));
     store.mark(serf.snapshot_clocks());
     let persisted = store.persisted_state();
     assert_eq!(persisted.events.len(), 512);
@@ -74,10 +79,15 @@ fn a_restarted_node_ignores_events_older_than_the_512_in_its_snapshot() {
 /// only the events with the Lamport times in `heard`.
 fn missed_events_after(serf: &mut Serf, event_ltime: u64, heard: impl Iterator<Item = u64>) -> u64 {
     let state = PushPullState {
+        status_ltimes: vec![("peer", 0)],
         event_ltime,
         ..PushPullState::default()
     };
-    serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state)), false);
+    serf.merge_state(
+        NOW,
+        &encoded(SerfMessage::PushPull(state)),
+        JoinRequests::default(),
+    );
     for ltime in heard {
         gossip(serf, event(ltime));
         gossip(serf, event(ltime));
@@ -114,6 +124,7 @@ fn lamport_clocks_and_minimum_accepted_times_survive_a_restart() {
     };
     let mut serf = restarted(&PersistedState {
         marks,
+        install: founders_install(),
         ..PersistedState::default()
     });
     assert_eq!(serf.snapshot_clocks(), marks);
@@ -163,7 +174,7 @@ fn members_that_do_not_reappear_after_a_restart_are_listed_as_failed_or_left() {
     serf.merge_state(
         NOW,
         &encoded(SerfMessage::PushPull(PushPullState::default())),
-        false,
+        JoinRequests::default(),
     );
     assert!(gossip(&mut serf, leave_intent(11, "left")));
     serf.handle_tick(NOW + wait - Duration::from_nanos(1));
@@ -210,7 +221,11 @@ fn a_rejoin_after_a_failure_marks_earlier_events_as_missed() {
         event_ltime: 9,
         ..PushPullState::default()
     };
-    serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state)), false);
+    serf.merge_state(
+        NOW,
+        &encoded(SerfMessage::PushPull(state)),
+        JoinRequests::default(),
+    );
     assert_eq!(serf.missed_before(), 0, "peers took it for alive");
     serf.came_back();
     gossip(&mut serf, event(12));
@@ -234,16 +249,16 @@ fn events_count_as_missed_if_the_first_peer_lists_this_node_as_failed() {
     };
 
     let mut serf = catching_up_node();
-    serf.merge_state(NOW, &state(9), false);
+    serf.merge_state(NOW, &state(9), JoinRequests::default());
     assert_eq!(serf.missed_before(), 9);
 
-    serf.merge_state(NOW, &state(12), false);
+    serf.merge_state(NOW, &state(12), JoinRequests::default());
     assert_eq!(serf.missed_before(), 9, "only the first peer counts");
 }
 
 #[test]
 fn events_count_as_handled_elsewhere_only_if_a_healthy_peer_dropped_this_node() {
-    use crate::wire::{EventFlags, RingEvent, UserEvents, WireFailure, add_failures};
+    use crate::wire::{EventFlags, UserEvents, WireFailure, add_failures};
     for (listed, failed, behind, expected, case) in [
         ("me", &["me"][..], 0, true, "it lists this node as failed"),
         ("a", &[], 0, true, "it has forgotten this node"),
@@ -257,14 +272,18 @@ fn events_count_as_handled_elsewhere_only_if_a_healthy_peer_dropped_this_node() 
         }
         let mut state = PushPullState {
             event_ltime: 5,
-            status_ltimes: vec![(listed, 1)],
+            status_ltimes: vec![(listed, 1), ("b", 1)],
             ..PushPullState::default()
         };
-        serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state.clone())), false);
+        serf.merge_state(
+            NOW,
+            &encoded(SerfMessage::PushPull(state.clone())),
+            JoinRequests::default(),
+        );
 
         let events = vec![RingEvent {
             name: "deploy",
-            payload: b"",
+            ..RingEvent::default()
         }];
         state.events = vec![Some(UserEvents { ltime: 5, events })];
         state.event_ltime = 6;
@@ -280,7 +299,7 @@ fn events_count_as_handled_elsewhere_only_if_a_healthy_peer_dropped_this_node() 
             ..WireFailure::default()
         });
         add_failures(failures.collect(), &mut state);
-        serf.merge_state(NOW + Duration::from_secs(100), &state, false);
+        serf.merge_state(NOW + Duration::from_secs(100), &state, JoinRequests::default());
         assert_eq!(
             serf.was_handled_during_absence(5, "deploy", b""),
             expected,
@@ -328,7 +347,11 @@ fn a_member_keeps_its_stored_join_time_unless_it_has_rejoined() {
             status_ltimes: vec![("other", told)],
             ..PushPullState::default()
         };
-        serf.merge_state(later, &encoded(SerfMessage::PushPull(state)), false);
+        serf.merge_state(
+            later,
+            &encoded(SerfMessage::PushPull(state)),
+            JoinRequests::default(),
+        );
 
         assert_eq!(
             serf.status_since("other"),
@@ -347,11 +370,12 @@ fn a_restarted_node_keeps_buffering_events_after_syncing_with_a_stale_peer() {
         ltime: 4,
         place: 0,
         name: "own".into(),
-        payload: Box::default(),
+        ..SeenEvent::default()
     };
     let mut persisted = PersistedState::default();
     persisted.marks.event = 5;
     persisted.events = vec![own];
+    persisted.install = founders_install();
     let mut serf = node_with_window(&persisted, 8192);
     push_pull(&mut serf, &[]);
     gossip(&mut serf, event(5));

@@ -37,6 +37,9 @@ async fn only_datagrams_with_a_known_key_are_accepted() {
         (2, 2, 0)
     );
 
+    // An agent handles gossiped events only after its first contact.
+    let seed = start(labelled()).await;
+    receiver.join(seed.addr).await.unwrap();
     let mut friend = Peer::new(Some(KEY), "lab").await;
     friend
         .send(receiver.addr, user_event_datagram("friend", b""))
@@ -164,6 +167,8 @@ async fn repeated_receive_errors_cause_a_backoff_but_do_not_stop_the_driver() {
         addr,
         run,
     };
+    let seed = start(setup(None)).await;
+    agent.join(seed.addr).await.unwrap();
 
     Peer::new(None, "")
         .await

@@ -5,77 +5,103 @@
 //! See [`crate::serf::events`] for the term *catch-up*.
 
 use super::*;
-use crate::serf::testing::{START, TestNode, addr_of, encode, secs};
-use crate::serf::{CommandId, MemberStatus, NodeConfig};
-use crate::swim::delegate::JoinId;
+use crate::serf::testing::{addr_of, encode};
+use crate::serf::tests::member_record;
+use crate::serf::{MemberStatus, NodeConfig};
 use crate::wire::ranges::Ranges;
-use crate::wire::{EventFlags, WireFailure, add_failures};
+use crate::wire::{EventFlags, InstallState, WireFailure, add_failures};
+
+/// The cluster time at which each node starts.
+pub(super) const TIME: u64 = START.as_nanos() / 1_000_000;
+
+/// The founding time of the cluster of [`last_run`], and the end of that run.
+pub(super) const FOUNDED: u64 = TIME - 200_000;
+pub(super) const LAST_CONTACT: u64 = TIME - 10_000;
 
 /// The state of a peer in a push/pull.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Remote<'a> {
     /// The members that the peer lists. This node lists them as alive too.
     pub live: &'a [&'a str],
-    /// Members that only the peer lists.
-    pub unknown: &'a [&'a str],
     pub failed: &'a [&'a str],
     /// The members whose failure an operator has cleared.
     pub cleared: &'a [&'a str],
     pub clock: u64,
-    /// The Lamport times and names of its events.
+    /// The Lamport times and names of its events, which have no stamps.
     pub events: &'a [(u64, &'a str)],
     pub behind: u64,
-    pub events_age: u64,
     pub is_partial: bool,
-    /// True for the reply to a join that skips old events.
-    pub ignore_old: bool,
+    /// Its cluster time, or 0 if it runs an old version.
+    pub time: u64,
+    pub founded: &'a [u64],
+    pub latest_stamp: u64,
+    pub is_synced: bool,
+    pub is_in_doubt: bool,
+    pub is_upgraded: bool,
+    pub requests: JoinRequests,
 }
 
 /// A peer in the cluster of [`restarted`], which lists this node as alive.
 pub(super) const OLD_CLUSTER: Remote<'_> = Remote {
     live: &["me", "a", "b"],
-    unknown: &[],
     failed: &[],
     cleared: &[],
     clock: 5,
     events: &[],
     behind: 0,
-    events_age: 0,
     is_partial: false,
-    ignore_old: false,
+    time: TIME,
+    founded: &[FOUNDED],
+    latest_stamp: 0,
+    is_synced: true,
+    is_in_doubt: false,
+    is_upgraded: false,
+    requests: JoinRequests {
+        answered: None,
+        oldest_unanswered: None,
+    },
 };
 
-const OTHER_CLUSTER: Remote<'_> = Remote {
+pub(super) const OTHER_CLUSTER: Remote<'_> = Remote {
     live: &["x"],
     clock: 9,
+    founded: &[7],
     ..OLD_CLUSTER
 };
 
 impl Remote<'_> {
+    /// The same peer with another event clock.
+    pub fn at(self, clock: u64) -> Self {
+        Remote { clock, ..self }
+    }
+
+    pub fn with(mut self, change: impl FnOnce(&mut Self)) -> Self {
+        change(&mut self);
+        self
+    }
+
     pub fn merge_into(self, node: &mut TestNode) {
         for name in self.live {
             if node.serf.status_of(name).is_none() {
                 node.alive(name);
             }
         }
+        node.serf.merge_state(node.now, &self.encode(), self.requests);
+    }
 
+    pub fn encode(self) -> Vec<u8> {
+        let event = |&(_, name)| RingEvent {
+            name,
+            ..RingEvent::default()
+        };
         let slots = self.events.chunk_by(|a, b| a.0 == b.0).map(|events| {
-            let payload = &[];
             Some(WireSlot {
                 ltime: events[0].0,
-                events: events
-                    .iter()
-                    .map(|(_, name)| RingEvent { name, payload })
-                    .collect(),
+                events: events.iter().map(event).collect(),
             })
         });
         let mut state = encode(&SerfMessage::PushPull(PushPullState {
-            status_ltimes: self
-                .live
-                .iter()
-                .chain(self.unknown)
-                .map(|name| (*name, 0))
-                .collect(),
+            status_ltimes: self.live.iter().map(|name| (*name, 0)).collect(),
             event_ltime: self.clock,
             events: slots.collect(),
             ..PushPullState::default()
@@ -83,7 +109,14 @@ impl Remote<'_> {
 
         let flags = EventFlags {
             behind: self.behind,
-            events_age: self.events_age,
+            install: InstallState {
+                time: self.time,
+                founded: self.founded.iter().copied().collect(),
+                latest_stamp: self.latest_stamp,
+                is_synced: self.is_synced,
+                is_in_doubt: self.is_in_doubt,
+                is_upgraded: self.is_upgraded,
+            },
             older_events: false,
         };
         flags.add_to(&mut state);
@@ -101,31 +134,41 @@ impl Remote<'_> {
             };
             ranges.add_to(&mut state);
         }
-
-        node.serf.merge_state(node.now, &state, self.ignore_old);
+        state
     }
 }
 
 /// Starts a node whose outputs about members are ignored.
 pub(super) fn start(persisted: &PersistedState, configure: impl FnOnce(&mut NodeConfig)) -> TestNode {
-    TestNode::start(persisted, configure).ignoring(&["store", "member", "dial", "isolated", "gossip: join"])
+    TestNode::start(persisted, configure).ignoring(ABOUT_MEMBERS)
 }
 
-/// The state of a run with the members "a" and "b", and the events 1 to 4, each named "old".
+pub(super) const ABOUT_MEMBERS: &[&str] = &["store", "member", "dial", "isolated", "gossip: join"];
+
+/// The state of a run with the members "a" and "b", and the events 1 to 4 of "a", each named "old".
 pub(super) fn last_run() -> PersistedState {
     let mut persisted = PersistedState::default();
     persisted.marks.event = 5;
-    for name in ["a", "b"] {
-        persisted
-            .members
-            .push(crate::serf::tests::member_record(name, MemberStatus::Alive));
-    }
+    persisted.members = vec![
+        member_record("a", MemberStatus::Alive),
+        member_record("b", MemberStatus::Alive),
+    ];
     persisted.events.extend((1..5).map(|ltime| SeenEvent {
         ltime,
-        place: 0,
         name: "old".into(),
-        payload: Box::default(),
+        stamp: FOUNDED + ltime,
+        sender: Some("a".into()),
+        ..SeenEvent::default()
     }));
+    persisted.install = Some(InstallRecord {
+        time: LAST_CONTACT,
+        recorded_at: START - secs(10),
+        since: Some(FOUNDED),
+        floor: 1,
+        founded: [FOUNDED].into_iter().collect(),
+        last_contact: LAST_CONTACT,
+        ..InstallRecord::default()
+    });
     persisted
 }
 
@@ -133,29 +176,25 @@ pub(super) fn restarted() -> TestNode {
     start(&last_run(), |_| {})
 }
 
+pub(super) fn new_install() -> TestNode {
+    start(&PersistedState::default(), |_| {})
+}
+
 pub(super) fn gossip_event(node: &mut TestNode, ltime: u64, name: &str) {
     node.receive(user_event(ltime, name, b"", false));
 }
 
-fn end_join(node: &mut TestNode, contacted: usize) {
-    node.serf
-        .join_ended(node.now, JoinId(u64::MAX), contacted, Vec::new());
-}
-
 /// The fields that the node adds to its push/pulls now.
-fn flags(node: &mut TestNode) -> EventFlags {
+pub(super) fn flags(node: &mut TestNode) -> EventFlags {
     node.take();
     node.serf.handle_tick(node.now);
     EventFlags::of(&node.serf.local_state(false))
 }
 
 /// The Lamport times of the events in the node's push/pulls.
-fn shared(node: &TestNode) -> Vec<u64> {
-    let state = node.serf.local_state(false);
-    let Ok(SerfMessage::PushPull(state)) = SerfMessage::decode(&state) else {
-        panic!("the state is valid");
-    };
-    state.events.iter().flatten().map(|slot| slot.ltime).collect()
+pub(super) fn shared(node: &TestNode) -> Vec<u64> {
+    let (ring, _) = node.serf.events.wire_ring(false);
+    ring.iter().flatten().map(|slot| slot.ltime).collect()
 }
 
 fn is_reassigned(node: &TestNode, ltime: u64) -> bool {
@@ -163,233 +202,38 @@ fn is_reassigned(node: &TestNode, ltime: u64) -> bool {
 }
 
 #[test]
-fn a_join_without_replay_drops_older_events_only_if_it_succeeds() {
-    let joined = Remote {
-        ignore_old: true,
-        ..OTHER_CLUSTER
-    };
-    let old_cluster = Remote {
-        clock: 6,
-        events: &[(5, "new")],
-        ..OLD_CLUSTER
-    };
-
-    for (contacted, at_the_end, later) in [(0, &[][..], &["event 5 new"][..]), (1, &["event 9 new"], &[])] {
-        let mut node = restarted().ignoring(&["gossip"]);
-        joined.merge_into(&mut node);
-        gossip_event(&mut node, 9, "new");
-        node.expect(&[]);
-        end_join(&mut node, contacted);
-        node.expect(at_the_end);
-        old_cluster.merge_into(&mut node);
-        node.expect(later);
+fn the_initial_event_sync_includes_push_pulls_shortly_after_the_first_peer() {
+    for (live, wait, fetched_before) in [(&["a"], 0, 9), (&["a"], 60, 5), (&["me"], 60, 9)] {
+        let mut node = restarted();
+        Remote { live, ..OLD_CLUSTER }.merge_into(&mut node);
+        node.wait(secs(wait));
+        OLD_CLUSTER.at(9).merge_into(&mut node);
+        assert_eq!(node.serf.fetched_before(), fetched_before, "{live:?} {wait}");
     }
 }
 
 #[test]
-fn only_a_join_that_finds_another_member_ends_the_initial_event_sync() {
-    for (live, fetched_before) in [(&["x"][..], 9), (&["me"], 20)] {
-        let mut node = start(&PersistedState::default(), |_| {});
-        let ignore_old = true;
-        Remote {
-            live,
-            ignore_old,
-            ..OTHER_CLUSTER
-        }
-        .merge_into(&mut node);
-        end_join(&mut node, 1);
-        Remote {
-            clock: 20,
-            ..OTHER_CLUSTER
-        }
-        .merge_into(&mut node);
-        assert_eq!(node.serf.fetched_before(), fetched_before, "{live:?}");
-    }
-}
-
-#[test]
-fn only_a_join_with_replay_makes_a_new_node_take_earlier_events() {
-    for (ignore_old, expected) in [(true, &[][..]), (false, &["event 1 new"])] {
-        let mut node = start(&PersistedState::default(), |_| {});
-        node.serf.join(CommandId(1), Vec::new(), ignore_old);
-        let events = &[(1, "new")];
-        Remote {
-            clock: 2,
-            events,
-            ..OTHER_CLUSTER
-        }
-        .merge_into(&mut node);
-        node.expect(expected);
-    }
-}
-
-#[test]
-fn a_node_listed_as_failed_receives_earlier_events_when_it_joins() {
+fn a_replaying_node_requests_older_events_only_until_its_first_push_pull() {
+    assert!(!flags(&mut new_install()).older_events);
     let mut node = start(&PersistedState::default(), |config| config.replay = true);
-    Remote {
-        clock: 1,
-        ..OTHER_CLUSTER
-    }
-    .merge_into(&mut node);
-    let peer = Remote {
-        failed: &["me"],
-        clock: 2,
-        events: &[(1, "new")],
-        ignore_old: true,
-        ..OTHER_CLUSTER
-    };
-    peer.merge_into(&mut node);
-    node.expect(&["event 1 new"]);
+    assert!(flags(&mut node).older_events);
+    OTHER_CLUSTER.merge_into(&mut node);
+    assert!(!flags(&mut node).older_events);
 }
 
 #[test]
-fn moving_to_another_cluster_makes_the_next_run_ignore_the_stored_events() {
-    let partial = Remote {
-        is_partial: true,
-        ..OTHER_CLUSTER
-    };
-    for (peers, floor) in [
-        (&[][..], 0),
-        (&[OTHER_CLUSTER], 5),
-        (&[partial], 0),
-        (&[OTHER_CLUSTER, OLD_CLUSTER], 0),
-        (&[OLD_CLUSTER, OTHER_CLUSTER], 0),
-    ] {
-        let mut node = restarted();
-        for peer in peers {
-            peer.merge_into(&mut node);
-        }
-        assert_eq!(node.serf.snapshot_clocks().event_floor, floor, "{peers:?}");
-    }
-}
-
-#[test]
-fn the_former_cluster_is_recognised_by_a_majority_of_members_or_events() {
-    let mostly_new = &["a", "x", "y"];
-    for (live, unknown, events, is_proved) in [
-        (&["me", "a"][..], &[][..], &[][..], true),
-        (&["a"], &["x", "y"], &[], true),
-        (&["a", "x"], &[], &[], false),
-        (mostly_new, &[], &[(1, "old"), (2, "other")], false),
-        (mostly_new, &[], &[(1, "old"), (2, "other"), (3, "old")], true),
-    ] {
-        let mut node = restarted();
-        assert!(node.serf.state_with_withheld_events().is_some());
-
-        Remote {
-            live,
-            unknown,
-            events,
-            ..OLD_CLUSTER
-        }
-        .merge_into(&mut node);
-
-        assert_eq!(shared(&node).contains(&4), is_proved, "{live:?} {events:?}");
-        assert_eq!(node.serf.state_with_withheld_events().is_none(), is_proved);
-    }
-}
-
-#[test]
-fn digests_cover_the_withheld_events_before_the_ring_if_older_events_are_requested() {
-    let mut node = restarted();
-    node.receive(user_event(600, "new", b"", false));
-    assert!(node.serf.requests_older_events());
-    let (slots, _) = node.serf.events.ring_with_withheld().unwrap();
-    assert!(slots.iter().flatten().any(|slot| slot.ltime == 4));
-}
-
-#[test]
-fn after_a_key_change_missed_events_are_accepted_only_if_most_members_match() {
-    for (live, expected) in [(&["a"][..], &[][..]), (&["a", "b"], &["event 5 new"])] {
-        let mut node = restarted();
-        node.serf.set_last_run(LastRun {
-            has_other_key: true,
-            ..LastRun::default()
-        });
-        let peer = Remote {
-            live,
-            clock: 6,
-            events: &[(5, "new")],
-            ignore_old: true,
-            ..OLD_CLUSTER
-        };
-        peer.merge_into(&mut node);
-        node.expect(expected);
-    }
-}
-
-#[test]
-fn a_node_that_has_left_shares_its_events_when_it_joins_its_former_members() {
+fn restored_events_are_chained_by_sender_unless_repair_is_off() {
     let mut persisted = last_run();
-    let former_members = persisted.members.drain(..).map(|member| member.facts).collect();
-    let mut node = start(&persisted, |config| config.replay = true);
-    node.serf.set_last_run(LastRun {
-        former_members,
-        ..LastRun::default()
-    });
-    OLD_CLUSTER.merge_into(&mut node);
-    assert_eq!(shared(&node), [1, 2, 3, 4]);
-}
-
-#[test]
-fn a_node_with_an_empty_snapshot_skips_events_from_before_its_join() {
-    let mut persisted = PersistedState::default();
-    persisted.marks.event = 1;
-    persisted.members = vec![crate::serf::tests::member_record("me", MemberStatus::Alive)];
-    let mut node = start(&persisted, |_| {});
-    Remote {
-        clock: 1,
-        ..OTHER_CLUSTER
-    }
-    .merge_into(&mut node);
-    Remote {
-        events_age: 1,
-        ..OTHER_CLUSTER
-    }
-    .merge_into(&mut node);
-    assert_eq!(node.serf.event_floor(), 9);
-
-    // Gossip still brings such an event, but its jobs were assigned before the join.
-    node.serf.came_back();
-    gossip_event(&mut node, 8, "new");
-    assert!(is_reassigned(&node, 8));
-}
-
-/// The snapshot lists no members, so only an inbound push/pull could have revealed the former cluster.
-#[test]
-fn dialling_an_unknown_cluster_ends_the_search_for_the_former_cluster() {
-    let mut persisted = last_run();
-    persisted.members.clear();
-
-    for is_partial in [false, true] {
-        let mut node = start(&persisted, |config| config.replay = true);
-        node.serf.set_last_run(LastRun {
-            has_same_key: true,
-            ..LastRun::default()
+    persisted.events[1].sender = None;
+    persisted.events[3].sender = None;
+    for (repair_interval, expected) in [(secs(1), [None, None, Some(1), Some(2)]), (secs(0), [None; 4])] {
+        let node = start(&persisted, |config| {
+            config.profile.repair_interval = repair_interval
         });
-        Remote {
-            is_partial,
-            ..OTHER_CLUSTER
-        }
-        .merge_into(&mut node);
-
-        let inbound = PushPullState {
-            status_ltimes: vec![("a", 0)],
-            ..PushPullState::default()
-        };
-        node.serf
-            .merge_request(node.now, &encode(&SerfMessage::PushPull(inbound)));
-
-        assert_eq!(node.serf.is_exchange_due(), is_partial);
+        let (_, predecessors) = node.serf.events.wire_ring(false);
+        let links = [1, 2, 3, 4].map(|ltime| predecessors.get(ltime, 0).map(|link| link.ltime));
+        assert_eq!(links, expected);
     }
-}
-
-#[test]
-fn a_restored_event_is_shared_once_a_peer_has_it_too() {
-    let mut node = restarted();
-    gossip_event(&mut node, 3, "old");
-    node.expect(&[]);
-    assert_eq!(shared(&node), [3]);
 }
 
 #[test]
@@ -412,43 +256,13 @@ fn the_event_clock_advances_past_stored_events_and_peer_clocks() {
     assert_eq!(node.serf.stats().event_time, 9);
 }
 
-#[test]
-fn a_node_reports_the_age_of_the_oldest_event_that_it_knows_of() {
-    for (clock, age_at_start) in [(0, 0), (1, 0), (2, 1000)] {
-        let mut persisted = PersistedState::default();
-        persisted.marks.event = clock;
-        let mut node = start(&persisted, |_| {});
-
-        node.wait(secs(1));
-        assert_eq!(flags(&mut node).events_age, age_at_start);
-
-        gossip_event(&mut node, 1, "new");
-        node.wait(secs(2));
-        assert_eq!(flags(&mut node).events_age, age_at_start + 2000);
-
-        for events_age in [60_000, 5000] {
-            Remote {
-                events_age,
-                ..OTHER_CLUSTER
-            }
-            .merge_into(&mut node);
-            assert_eq!(flags(&mut node).events_age, 60_000);
-        }
-        assert_eq!(flags(&mut node.behaving_as_serf()).events_age, 0);
-    }
-}
-
 /// It does so until its first push/pull with a peer that is up to date. A new node never does.
 #[test]
 fn a_restarted_node_tells_peers_that_it_is_catching_up() {
     let as_serf = start(&last_run(), |config| {
         config.profile.repair_interval = Duration::ZERO
     });
-    for (mut node, behind) in [
-        (restarted(), 9),
-        (start(&PersistedState::default(), |_| {}), 0),
-        (as_serf, 0),
-    ] {
+    for (mut node, behind) in [(restarted(), 9), (new_install(), 0), (as_serf, 0)] {
         gossip_event(&mut node, 7, "new");
         Remote {
             live: &["me"],
@@ -458,11 +272,7 @@ fn a_restarted_node_tells_peers_that_it_is_catching_up() {
         node.alive("a");
         assert_eq!(flags(&mut node).behind, behind);
 
-        Remote {
-            clock: 9,
-            ..OLD_CLUSTER
-        }
-        .merge_into(&mut node);
+        OLD_CLUSTER.at(9).merge_into(&mut node);
         assert_eq!(flags(&mut node).behind, 0);
     }
 }
@@ -472,11 +282,7 @@ fn a_restarted_node_tells_peers_that_it_is_catching_up() {
 fn a_push_pull_with_a_current_peer_releases_the_buffered_events() {
     let mut node = restarted().ignoring(&["gossip"]);
     gossip_event(&mut node, 5, "new");
-    Remote {
-        clock: 4,
-        ..OLD_CLUSTER
-    }
-    .merge_into(&mut node);
+    OLD_CLUSTER.at(4).merge_into(&mut node);
     node.expect(&[]);
     assert!(node.serf.needs_full_state());
     OLD_CLUSTER.merge_into(&mut node);
@@ -493,10 +299,17 @@ fn a_restarted_node_sends_its_queued_events_only_after_catching_up() {
         (5, 5, false, true),
         (5, 5, true, false),
     ] {
-        let mut node = start(&last_run(), |config| config.left = has_left);
+        let startup = Startup {
+            was_stopped: true,
+            ..Startup::default()
+        };
+        let mut node = TestNode::start_with(&last_run(), &startup, |config| {
+            config.left = has_left;
+            config.rejoin_after_leave = true;
+        });
         node.serf.queue_events_until_joined(true);
         node.serf.user_event("own", b"", false).unwrap();
-        node.serf.join(CommandId(1), Vec::new(), true);
+        node.serf.join_seeds(CommandId(1), Vec::new(), true);
         node.take();
 
         Remote {

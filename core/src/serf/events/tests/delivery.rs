@@ -4,17 +4,13 @@ use super::catch_up::{OLD_CLUSTER, Remote, gossip_event, start};
 use super::*;
 use crate::serf::USER_EVENT_HARD_LIMIT;
 use crate::serf::broadcasts::user_message;
-use crate::serf::testing::{TestNode, millis, secs};
+use crate::serf::testing::millis;
 use crate::swim::queue::Token;
 
 /// A node that has joined a cluster without events.
 fn member() -> TestNode {
     let mut node = start(&PersistedState::default(), |config| config.replay = true);
-    Remote {
-        clock: 1,
-        ..OLD_CLUSTER
-    }
-    .merge_into(&mut node);
+    OLD_CLUSTER.at(1).merge_into(&mut node);
     node
 }
 
@@ -29,7 +25,7 @@ fn fetch(node: &mut TestNode, events: &[(u64, &str)]) {
 }
 
 /// The last user event that the node has gossiped.
-fn last_gossiped(node: &mut TestNode) -> UserEvent<'_> {
+pub(super) fn last_gossiped(node: &mut TestNode) -> UserEvent<'_> {
     node.take();
     match SerfMessage::decode(node.sent.last().unwrap()) {
         Ok(SerfMessage::UserEvent(event)) => event,
@@ -95,11 +91,7 @@ fn a_replay_does_not_wait_for_events_the_peer_no_longer_has() {
     );
 
     // From then on, a jump of the clock shows missed events.
-    Remote {
-        clock: 7048,
-        ..OLD_CLUSTER
-    }
-    .merge_into(&mut node);
+    OLD_CLUSTER.at(7048).merge_into(&mut node);
     assert!(!node.serf.is_exchange_due());
     gossip_event(&mut node, 7048, "new");
     assert!(node.serf.is_exchange_due());
@@ -120,7 +112,7 @@ fn in_serf_mode_events_are_delivered_as_they_arrive() {
         if is_gossip {
             node.serf.user_message(node.now, &message[1..]);
         } else {
-            node.serf.merge_state(node.now, &state, false);
+            node.serf.merge_state(node.now, &state, JoinRequests::default());
         }
         node.expect(&["event 3 deploy"]);
     }
@@ -197,7 +189,7 @@ fn evicting_a_recent_event_raises_the_minimum_accepted_lamport_time() {
             let name = number.to_string();
             node.receive(user_event(ltime, &name, &payload, false));
         }
-        let found = (node.length("remembered events"), node.serf.event_floor());
+        let found = (node.length("remembered events"), node.serf.events.floor());
         assert_eq!(found, (8, floor), "{ltimes:?}");
     }
 }
@@ -245,12 +237,14 @@ fn events_resent_after_an_outage_go_out_one_per_gossip_interval() {
     assert!(!last_gossiped(&mut node).coalesce);
 }
 
+/// Its stamp and sender do not count.
 #[test]
 fn the_size_of_an_event_is_limited_before_and_after_encoding() {
     let mut node = member();
     node.serf.user_event("deploy", &[0; 300], false).unwrap();
-    node.take();
-    let overhead = node.sent[0].len() - 300;
+    let event = last_gossiped(&mut node);
+    assert_eq!(event.sender, "me");
+    let overhead = encoded(user_event(event.ltime, event.name, event.payload, false)).len() - 300;
 
     for (limit, len, expected) in [
         (512, 512 - overhead, ""),

@@ -6,8 +6,9 @@ use super::sending::gossiped_events;
 use super::*;
 use crate::serf::USER_EVENT_HARD_LIMIT;
 use crate::serf::broadcasts::user_message;
+use crate::serf::events::receive::Source;
 use crate::serf::memory::Record;
-use crate::serf::tests::{WINDOW, catching_up_node, push_pull, records};
+use crate::serf::tests::{WINDOW, catching_up_node, founders_install, node_with_window, push_pull, records};
 use crate::wire::EventFlags;
 use crate::wire::previous::Predecessors;
 
@@ -15,13 +16,6 @@ const LARGE_PAYLOAD: &[u8] = &[0; USER_EVENT_HARD_LIMIT];
 
 /// The number of events with a [`LARGE_PAYLOAD`] that exceeds the byte limits of the reorder buffer and the cache.
 const EVENTS_OVER_LIMIT: u64 = (HELD_EVENT_BYTES_MAX / LARGE_PAYLOAD.len()) as u64;
-
-/// A node that has joined a cluster without events.
-fn joined_node() -> Serf {
-    let mut serf = fresh_node();
-    serf.events.admission.raise_floor(1);
-    serf
-}
 
 /// Gossips event 2, whose predecessor is the event "own" at Lamport time 1.
 fn gossip_event_with_predecessor(serf: &mut Serf) {
@@ -34,23 +28,16 @@ fn gossip_event_with_predecessor(serf: &mut Serf) {
 #[test]
 fn an_event_waits_for_the_previous_event_of_its_sender() {
     type Release = fn(&mut Serf);
-    let table: [(Release, &[u64]); 5] = [
+    let table: [(Release, &[u64]); 4] = [
         (|serf| serf.handle_tick(at_millis(12_999)), &[]),
         (|serf| serf.handle_tick(at_millis(13_000)), &[2]),
-        (
-            |serf| {
-                serf.events.ordering.skip_history(2);
-                gossip(serf, event(3));
-            },
-            &[2, 3],
-        ),
         (
             |serf| assert!(gossip(serf, user_event(1, "own", b"", false))),
             &[1, 2],
         ),
         (
             |serf| {
-                serf.events.admission.raise_floor(2);
+                serf.events.cache.forgotten.floor = 2;
                 gossip(serf, event(3));
             },
             &[2, 3],
@@ -58,7 +45,7 @@ fn an_event_waits_for_the_previous_event_of_its_sender() {
     ];
 
     for (row, (release, delivered)) in table.into_iter().enumerate() {
-        let mut serf = joined_node();
+        let mut serf = fresh_node();
         // Another sender's event with Lamport time 1 hides the gap.
         gossip(&mut serf, event(1));
         gossip_event_with_predecessor(&mut serf);
@@ -85,7 +72,7 @@ fn a_previous_event_over_512_lamport_times_old_is_not_awaited() {
 
 #[test]
 fn the_wait_for_a_senders_previous_event_has_a_separate_timeout() {
-    let mut serf = joined_node();
+    let mut serf = fresh_node();
     gossip(&mut serf, event(1));
     gossip(&mut serf, event(3));
     assert_eq!(delivered_ltimes(&mut serf), [1]);
@@ -102,7 +89,7 @@ fn the_wait_for_a_senders_previous_event_has_a_separate_timeout() {
 /// Both the gap in the Lamport times and the reference in the sender's next event reveal the loss.
 #[test]
 fn a_lost_event_is_counted_once_even_if_detected_twice() {
-    let mut serf = joined_node();
+    let mut serf = fresh_node();
     gossip_event_with_predecessor(&mut serf);
     assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
     serf.handle_tick(at_millis(13_000));
@@ -114,10 +101,10 @@ fn a_forwarded_event_keeps_the_link_to_its_senders_previous_event() {
     let [mut first, mut second, mut third] = [(); 3].map(|()| fresh_node());
     gossip(&mut first, event(1));
     gossip_event_with_predecessor(&mut first);
-    second.merge_state(NOW, &first.local_state(false), false);
+    second.merge_state(NOW, &first.local_state(false), JoinRequests::default());
     assert_eq!(delivered_ltimes(&mut second), [1]);
     gossip(&mut third, event(3));
-    third.merge_state(NOW, &second.local_state(false), false);
+    third.merge_state(NOW, &second.local_state(false), JoinRequests::default());
     assert_eq!(delivered_ltimes(&mut third), [1]);
     assert_eq!(gossiped_events(&mut third), [(3, None), (2, Some(1)), (1, None)]);
 }
@@ -172,6 +159,7 @@ fn a_full_reorder_buffer_is_flushed_while_a_restarted_node_catches_up() {
     }
 
     let mut state = encoded(SerfMessage::PushPull(PushPullState {
+        status_ltimes: vec![("b", 0)],
         event_ltime: 5,
         ..PushPullState::default()
     }));
@@ -180,7 +168,7 @@ fn a_full_reorder_buffer_is_flushed_while_a_restarted_node_catches_up() {
         ..EventFlags::default()
     }
     .add_to(&mut state);
-    serf.merge_state(NOW, &state, false);
+    serf.merge_state(NOW, &state, JoinRequests::default());
 
     gossip(&mut serf, event(5));
     assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
@@ -236,14 +224,14 @@ fn duplicates_are_still_detected_after_compaction_under_steady_traffic() {
 
 #[test]
 fn an_event_is_not_redelivered_after_its_hash_is_evicted() {
-    let mut serf = node_with_window(&PersistedState::default(), 1 << 20);
+    let mut serf = founder(1 << 20);
     serf.cx.config.records = false;
     let (events, cx) = (&mut serf.events, &mut serf.cx);
 
     for ltime in 1..EVENT_HASHES_MAX as u64 + 1000 {
         events.accept(
             cx,
-            &UserEvent {
+            UserEvent {
                 ltime,
                 ..UserEvent::default()
             },
@@ -267,21 +255,27 @@ fn events_from_before_a_node_was_a_member_are_not_counted_as_missed() {
     // The first peer's event clock, an event that is gossiped before a push/pull with clock 10, and the
     // missed count.
     for (first_peer, gossiped, missed) in [(None, Some(9), 0), (Some(1), None, 0), (Some(1), Some(9), 8)] {
-        let mut serf = fresh_node();
+        let mut serf = node_with_window(&PersistedState::default(), 8192);
+        serf.events.enable_replay();
         let meet = |serf: &mut Serf, event_ltime| {
             let state = PushPullState {
+                status_ltimes: vec![("a", 0)],
                 event_ltime,
                 ..PushPullState::default()
             };
-            serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state)), false);
+            serf.merge_state(
+                NOW,
+                &encoded(SerfMessage::PushPull(state)),
+                JoinRequests::default(),
+            );
         };
 
         if let Some(clock) = first_peer {
             meet(&mut serf, clock);
         }
-        gossiped
-            .into_iter()
-            .for_each(|ltime| assert!(gossip(&mut serf, event(ltime))));
+        if let Some(ltime) = gossiped {
+            gossip(&mut serf, event(ltime));
+        }
         meet(&mut serf, 10);
         gossip(&mut serf, event(10));
 
@@ -316,6 +310,7 @@ fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
         let events = vec![RingEvent {
             name: "deploy",
             payload,
+            ..RingEvent::default()
         }];
         serf.events.merge_ring(
             &mut serf.cx,
@@ -336,6 +331,7 @@ fn older_events_are_requested_only_if_the_event_buffer_exceeds_512() {
     for (window, asks) in [(8192, true), (512, false)] {
         let mut persisted = PersistedState::default();
         persisted.marks.event = 5;
+        persisted.install = founders_install();
         let mut serf = node_with_window(&persisted, window);
         assert_eq!(
             serf.wants_older_events(&serf.local_state(false)),
@@ -350,25 +346,39 @@ fn older_events_are_requested_only_if_the_event_buffer_exceeds_512() {
 }
 
 #[test]
-fn event_digests_ignore_differences_below_the_minimum_accepted_lamport_time() {
-    // The peer's events, then this node's floor and clock. This node has events 1 and 3.
-    for (theirs, floor, clock, agrees) in [
-        (&[1, 3][..], 0, 4, true),
-        (&[1, 2, 3], 0, 4, false),
-        (&[1, 3], 0, 9, false),
-        (&[1, 2, 3], 3, 4, true),
-        (&[1, 2, 3], 3, 9, true),
-        (&[1, 2, 3, 4], 3, 4, false),
-        (&[1, 2, 3], 1, 4, false),
-        (&[1, 3], 1, 4, true),
+fn digests_compare_only_the_events_that_both_hosts_keep() {
+    let keeps = |floor, since| EventFilter { floor, since };
+    let all = keeps(0, 0);
+    let with_events = |stamps: &[(u64, u64)]| {
+        let mut serf = fresh_node();
+        for &(ltime, stamp) in stamps {
+            gossip(&mut serf, stamped(ltime, "a", stamp));
+        }
+        serf.events.cache
+    };
+    let own = with_events(&[(1, 10), (3, 30)]);
+
+    // The Lamport times and stamps of the peer's events, its filter, and this node's.
+    for (events, theirs, filter, agrees) in [
+        (&[(1, 10), (3, 30)][..], all, all, true),
+        (&[(1, 10), (3, 31)], all, all, false),
+        (&[(1, 10), (3, 0)], all, all, false),
+        (&[(1, 10)], all, all, false),
+        (&[(1, 10), (2, 20), (3, 30)], all, keeps(1, 99), false),
+        (&[(1, 10), (2, 20), (3, 30)], all, keeps(3, 99), true),
+        (&[(1, 10), (2, 20)], all, keeps(3, 99), true),
+        (&[(3, 30), (4, 40)], all, keeps(3, 99), false),
+        (&[(3, 30)], keeps(3, 10), all, true),
+        (&[(3, 30)], keeps(3, 9), all, false),
+        (&[(3, 30)], keeps(3, 9), keeps(3, 9), false),
+        (&[(3, 30)], keeps(3, 9), keeps(1, 10), false),
+        (&[(3, 30)], keeps(3, 9), keeps(3, 10), true),
+        (&[(2, 20), (3, 30)], keeps(3, u64::MAX), all, true),
     ] {
-        let (mut serf, mut peer, mut digest) = (fresh_node(), fresh_node(), Vec::new());
-        push_pull(&mut serf, &[1, 3]);
-        serf.events.admission.raise_floor(floor);
-        serf.events.cache.clock.witness(clock - 1);
-        push_pull(&mut peer, theirs);
-        peer.write_digest(&mut digest);
-        assert_eq!(serf.agrees(&digest), agrees, "{theirs:?} {floor} {clock}");
+        let mut bytes = Vec::new();
+        digest::write(&with_events(events), theirs, &mut bytes);
+        let found = digest::matches(&own, filter, &bytes);
+        assert_eq!(found, agrees, "{events:?} {theirs:?} {filter:?}");
     }
 }
 
@@ -376,7 +386,7 @@ fn event_digests_ignore_differences_below_the_minimum_accepted_lamport_time() {
 #[test]
 fn late_events_of_a_long_burst_are_delivered_exactly_once() {
     let late: Vec<u64> = (1..8).map(|thousand| thousand * 1000).collect();
-    let mut serf = node_with_window(&PersistedState::default(), 8192);
+    let mut serf = founder(8192);
     for ltime in (1..=8000).filter(|ltime| !late.contains(ltime)) {
         gossip(&mut serf, event(ltime));
     }
@@ -390,7 +400,7 @@ fn late_events_of_a_long_burst_are_delivered_exactly_once() {
     assert!(serf.wants_older_events(&serf.local_state(false)));
 
     let slots = |serf: &Serf, with_older| {
-        let (ring, _) = serf.events.cache.wire_ring(&serf.events.admission, with_older);
+        let (ring, _) = serf.events.cache.wire_ring(with_older);
         (ring.len(), ring.iter().flatten().count())
     };
     assert_eq!(slots(&serf, false), (512, 512));
@@ -409,7 +419,7 @@ fn late_events_of_a_long_burst_are_delivered_exactly_once() {
 
 #[test]
 fn event_hashes_are_dropped_when_they_leave_the_deduplication_window() {
-    let mut serf = node_with_window(&PersistedState::default(), 600);
+    let mut serf = founder(600);
     for ltime in 1..=1000 {
         gossip(&mut serf, event(ltime));
         assert_eq!(delivered_ltimes(&mut serf), [ltime]);
@@ -432,7 +442,7 @@ fn non_utf8_event(ltime: u64) -> Vec<u8> {
 /// It is rebroadcast once, but not delivered.
 #[test]
 fn an_event_with_a_non_utf8_name_does_not_block_later_events() {
-    let [mut serf, mut peer] = [(); 2].map(|()| node_with_window(&PersistedState::default(), 8192));
+    let [mut serf, mut peer] = [(); 2].map(|()| founder(8192));
     for node in [&mut serf, &mut peer] {
         gossip(node, event(1));
         gossip(node, event(3));
@@ -446,7 +456,7 @@ fn an_event_with_a_non_utf8_name_does_not_block_later_events() {
             (3, 1)
         );
     }
-    peer.merge_state(NOW, &serf.local_state(false), false);
+    peer.merge_state(NOW, &serf.local_state(false), JoinRequests::default());
 
     for node in [&mut serf, &mut peer] {
         assert_eq!((delivered_ltimes(node), node.gap()), (vec![3], None));
@@ -457,7 +467,7 @@ fn an_event_with_a_non_utf8_name_does_not_block_later_events() {
 
 #[test]
 fn non_utf8_events_are_tracked_only_within_the_deduplication_window() {
-    let mut serf = node_with_window(&PersistedState::default(), WINDOW);
+    let mut serf = founder(WINDOW);
     for ltime in [1, 2 * WINDOW, 2, u64::MAX] {
         serf.user_message(NOW, &non_utf8_event(ltime));
     }

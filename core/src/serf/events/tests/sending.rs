@@ -1,8 +1,7 @@
 //! Tests of the events that this node sends.
 
-use super::catch_up::{OLD_CLUSTER, Remote, gossip_event, restarted};
+use super::catch_up::{OLD_CLUSTER, gossip_event, restarted};
 use super::*;
-use crate::serf::broadcasts::user_message;
 use crate::swim::packet::PacketBuilder;
 use crate::swim::queue::{MessageSelection, Token};
 use crate::wire::{Message, Scratch, decode_datagram};
@@ -99,7 +98,7 @@ fn only_coalescable_events_of_the_same_name_share_a_lamport_time() {
         ),
         (
             TieCase {
-                after_peer_event: |serf| serf.events.admission.raise_floor(2),
+                after_peer_event: |serf| serf.events.cache.forgotten.floor = 2,
                 ..TYING_CASE
             },
             2,
@@ -223,7 +222,7 @@ fn events_delayed_by_the_join_lose_their_coalesce_flag_except_in_bursts() {
 #[test]
 fn a_full_gossip_queue_blocks_events_until_it_drains_or_the_node_leaves() {
     let full = || {
-        let mut serf = node_with_window(&PersistedState::default(), 64);
+        let mut serf = founder(64);
         for _ in 0..32 {
             if serf.has_room_for_event() {
                 serf.user_event("deploy", b"", false).unwrap();
@@ -257,10 +256,8 @@ fn a_node_that_knows_no_host_to_join_queues_events_until_a_join_or_a_timeout() {
 
         for now in [NOW, at_millis(millis)] {
             serf.cx.now = now;
-            serf.events
-                .early
-                .update_join_progress(now, has_peer, has_joined, None);
-            serf.events.send_early_events(&mut serf.cx);
+            serf.events.early.update_join_progress(now, has_peer, has_joined);
+            serf.events.send_early_events(&mut serf.cx, 1);
         }
 
         assert_eq!(
@@ -272,103 +269,50 @@ fn a_node_that_knows_no_host_to_join_queues_events_until_a_join_or_a_timeout() {
 }
 
 #[test]
-fn a_queued_event_makes_the_node_fetch_the_events_before_a_peers_clock() {
-    let mut node = restarted();
-    node.serf.queue_events_until_joined(true);
-    let withholding = Remote {
-        clock: 6,
-        ..OLD_CLUSTER
-    };
-    withholding.merge_into(&mut node);
-    node.serf.send_early_events(node.now);
-    assert_eq!(node.serf.gap(), None, "no event waits yet");
-
-    node.serf.user_event("boot", b"", false).unwrap();
-    node.serf.send_early_events(node.now + Duration::from_secs(2));
-    assert_eq!(node.serf.gap(), Some(5));
-
-    node.serf
-        .flush_queued_events(node.now + Duration::from_secs(2), true);
-    assert_eq!(node.serf.events_awaiting_join_count(), 0, "a stop does not wait");
-}
-
-/// The peer is behind the node's last run, so the catch-up goes on, and holds all events.
-#[test]
-fn a_queued_event_does_not_overtake_one_that_the_catch_up_holds() {
-    for is_one_held in [false, true] {
+fn just_after_a_join_an_event_is_sent_at_once_but_handled_after_the_missed_ones() {
+    // The peer's clock, the seconds since the join, and whether the node's own listeners wait.
+    for (clock, wait, is_held) in [(5, 0, false), (4, 0, true), (6, 12, true), (6, 13, false)] {
         let mut node = restarted();
-        node.serf.queue_events_until_joined(true);
-        node.serf.user_event("boot", b"", false).unwrap();
-        let behind = Remote {
-            clock: 3,
-            ..OLD_CLUSTER
-        };
-        behind.merge_into(&mut node);
-        if is_one_held {
-            gossip_event(&mut node, 5, "missed");
-        }
+        OLD_CLUSTER.at(clock).merge_into(&mut node);
+        node.serf.handle_tick(node.now + secs(wait));
+        node.serf.user_event("own", b"", false).unwrap();
 
-        for now in [node.now, node.now + Duration::from_secs(2)] {
-            node.serf.send_early_events(now);
-        }
-        assert_eq!(node.serf.events_awaiting_join_count(), usize::from(is_one_held));
+        let lines = [
+            format!("event {} own", clock.max(5)),
+            format!("gossip: event {} own", clock.max(5)),
+        ];
+        assert_eq!(node.take(), lines[usize::from(is_held)..], "{clock} {wait}");
     }
 }
 
-/// The first seed may be a new member of the node's own cluster, which only a slower seed can show.
 #[test]
-fn a_queued_event_waits_for_a_strangers_events_until_the_join_has_skipped_them() {
-    let mut node = restarted();
-    node.serf.queue_events_until_joined(true);
-    node.serf.user_event("boot", b"", false).unwrap();
-    let other_cluster = Remote {
-        live: &["x"],
-        clock: 9,
-        ignore_old: true,
-        ..OLD_CLUSTER
-    };
-    other_cluster.merge_into(&mut node);
+fn an_own_event_behind_a_gap_is_handled_once_when_the_wait_ends() {
+    type Release = fn(&mut TestNode);
+    let table: [(Release, &[&str]); 5] = [
+        (
+            |node| gossip_event(node, 5, "new"),
+            &["event 5 new", "event 6 own"],
+        ),
+        (|node| node.wait(secs(13)), &["event 6 own"]),
+        (
+            |node| node.serf.flush_queued_events(node.now, false),
+            &["event 6 own"],
+        ),
+        (|node| node.serf.flush_queued_events(node.now, true), &[]),
+        (|node| *node = node.restart(), &[]),
+    ];
 
-    for now in [node.now, node.now + Duration::from_secs(1)] {
-        node.serf.send_early_events(now);
+    for (row, (release, released)) in table.into_iter().enumerate() {
+        let mut node = restarted().ignoring(&["gossip"]);
+        OLD_CLUSTER.at(6).merge_into(&mut node);
+        node.serf.user_event("own", b"", false).unwrap();
+        release(&mut node);
+        assert_eq!(node.take(), released, "row {row}");
+
+        let mut node = node.restart();
+        OLD_CLUSTER.at(7).merge_into(&mut node);
+        node.wait(secs(60));
+        let is_left = released.is_empty();
+        assert_eq!(node.take(), ["event 6 own"][..usize::from(is_left)], "row {row}");
     }
-    assert_eq!(node.serf.events_awaiting_join_count(), 1);
-
-    node.serf.events.end_join(true);
-    node.serf.send_early_events(node.now + Duration::from_secs(1));
-    assert_eq!(node.serf.events_awaiting_join_count(), 0);
-}
-
-#[test]
-fn gaps_that_keep_opening_delay_a_queued_event_by_at_most_two_timeouts() {
-    let mut node = restarted();
-    node.serf.queue_events_until_joined(true);
-    node.serf.user_event("boot", b"", false).unwrap();
-    OLD_CLUSTER.merge_into(&mut node);
-    let timeout = node.serf.config().profile.gap_timeout(3);
-
-    for (ltime, waiting) in [(6, 1), (8, 1), (10, 0)] {
-        gossip_event(&mut node, ltime, "held");
-        node.serf.send_early_events(node.now);
-        assert_eq!(node.serf.events_awaiting_join_count(), waiting, "{ltime}");
-        node.now += timeout;
-    }
-}
-
-/// Only the first held event is checked for its predecessor, so the gap shows once the earlier event is delivered.
-#[test]
-fn a_queued_event_waits_for_the_missing_predecessor_of_any_received_event() {
-    let mut node = restarted();
-    node.serf.queue_events_until_joined(true);
-    node.serf.user_event("boot", b"", false).unwrap();
-    OLD_CLUSTER.merge_into(&mut node);
-    node.serf.send_early_events(node.now);
-
-    gossip_event(&mut node, 5, "in order");
-    let mut message = user_message(&user_event(6, "held", b"", false));
-    Previous::naming(5, "missing", b"").add_to(&mut message, 6, usize::MAX);
-    node.serf.user_message(node.now, &message[1..]);
-
-    node.serf.send_early_events(node.now + Duration::from_secs(1));
-    assert_eq!(node.serf.events_awaiting_join_count(), 1);
 }

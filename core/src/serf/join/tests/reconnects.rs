@@ -1,6 +1,7 @@
 //! Tests of dialling the members of the last run, and failed members.
 
 use super::*;
+use crate::swim::delegate::JoinRequests;
 
 /// After a leave it dials none, unless `rejoin_after_leave` is set.
 #[test]
@@ -165,7 +166,7 @@ fn a_rejoining_node_quickly_tries_eight_peers_to_fetch_missed_events() {
         while node.wait_for_output(secs(10)) < secs(10) {
             node.take();
             times.push(node.now);
-            node.serf.merge_state(node.now, &state, false);
+            node.serf.merge_state(node.now, &state, JoinRequests::default());
             let (id, _) = node.joins.pop_front().unwrap();
             node.serf.join_ended(node.now, id, 1, Vec::new());
         }

@@ -5,25 +5,22 @@ use super::*;
 /// A join intent follows.
 #[test]
 fn discovered_agents_are_joined_in_one_batch() {
-    for (replay, dial) in [(false, "dial a b, skipping old events"), (true, "dial a b")] {
-        let mut node =
-            TestNode::start(&PersistedState::default(), |config| config.replay = replay).ignoring(NOISE);
-        node.wait(secs(1));
-        node.serf.handle_discovered(node.now, &["a", "me"].map(addr_of));
-        node.wait(millis(60));
-        node.serf.handle_discovered(node.now, &["b"].map(addr_of));
-        node.wait(millis(60));
-        node.serf.handle_discovered(node.now, &["b"].map(addr_of));
-        assert_eq!(expect_next(&mut node, &[dial]), millis(40));
-        succeed(&mut node, &["a", "b"]);
-        node.expect(&["gossip: join me 1"]);
+    let mut node = TestNode::new().ignoring(NOISE);
+    node.wait(secs(1));
+    node.serf.handle_discovered(node.now, &["a", "me"].map(addr_of));
+    node.wait(millis(60));
+    node.serf.handle_discovered(node.now, &["b"].map(addr_of));
+    node.wait(millis(60));
+    node.serf.handle_discovered(node.now, &["b"].map(addr_of));
+    assert_eq!(expect_next(&mut node, &["dial a b"]), millis(40));
+    succeed(&mut node, &["a", "b"]);
+    node.expect(&["gossip: join me 1"]);
 
-        // An agent that has left may have restarted without an announcement.
-        node.left("b");
-        node.wait(secs(60));
-        node.serf.handle_discovered(node.now, &["a", "b"].map(addr_of));
-        expect_next(&mut node, &[&dial.replace("a b", "b")]);
-    }
+    // An agent that has left may have restarted without an announcement.
+    node.left("b");
+    node.wait(secs(60));
+    node.serf.handle_discovered(node.now, &["a", "b"].map(addr_of));
+    expect_next(&mut node, &["dial b"]);
 }
 
 #[test]
@@ -44,7 +41,7 @@ fn retry_join_repeats_until_a_seed_answers_or_the_limit_is_reached() {
     let mut node = lone_node();
     start_retry_join(&mut node, Some(1));
     resolve(&mut node, &[("web", &["a", "me"])]);
-    node.expect(&["dial a, skipping old events"]);
+    node.expect(&["dial a"]);
     node.wait(secs(1));
     fail(&mut node, Cause::Refused);
     node.expect(&["join failed, again: Some(7s)"]);
@@ -151,7 +148,7 @@ fn a_non_member_seed_is_dialled_with_backoff_only_if_it_answers() {
         set_seeds(&mut node, &["web"]);
         resolve(&mut node, &[("web", &["a", "me"])]);
         resolve(&mut node, &[("web", &["a", "me"])]);
-        node.expect(&["dial a, skipping old events"]);
+        node.expect(&["dial a"]);
         fail(&mut node, cause);
         resolve(&mut node, &[("web", &["a"])]);
         assert_eq!(node.take().len(), usize::from(is_dialled_again), "{cause:?}");
@@ -193,10 +190,7 @@ fn a_discovered_member_that_leaves_is_dialled_again_without_backoff() {
     node.serf.handle_discovered(node.now, &[addr_of("b")]);
     node.wait(millis(60));
     node.serf.handle_discovered(node.now, &[addr_of("a")]);
-    assert_eq!(
-        expect_next(&mut node, &["dial b, skipping old events"]),
-        millis(40)
-    );
+    assert_eq!(expect_next(&mut node, &["dial b"]), millis(40));
 }
 
 #[test]
@@ -289,7 +283,7 @@ fn joined_to_itself() -> TestNode {
     let mut node = lone_node();
     start_retry_join(&mut node, None);
     resolve(&mut node, &[("web", &[ALIAS])]);
-    node.expect(&["dial v, skipping old events"]);
+    node.expect(&["dial v"]);
     succeed(&mut node, &[]);
     node
 }
@@ -322,7 +316,7 @@ fn an_alias_that_retry_join_has_skipped_is_not_dialled_later() {
     let mut node = lone_node();
     start_retry_join(&mut node, None);
     resolve(&mut node, &[("web", &[ALIAS, "a"])]);
-    node.expect(&["dial a, skipping old events"]);
+    node.expect(&["dial a"]);
     fail(&mut node, Cause::Refused);
     assert!(!dials_alias(&mut node));
 }

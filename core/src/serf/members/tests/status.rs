@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::bounds::MAX_MEMBERS;
-use crate::serf::Serf;
 use crate::serf::testing::facts_at;
+use crate::serf::{Serf, Startup};
 
 fn unconfirmed_failures(node: &TestNode) -> Vec<String> {
     let names = node.serf.unconfirmed_failures();
@@ -243,7 +243,14 @@ fn a_full_member_list_drops_the_members_that_are_gone_longest() {
     };
     let mut config = restored(&[]).serf.config().clone();
     config.records = false;
-    let mut serf = Serf::new(config, 0, (*facts_of("me")).clone(), &persisted, START);
+    let mut serf = Serf::new(
+        config,
+        0,
+        (*facts_of("me")).clone(),
+        &persisted,
+        &Startup::default(),
+        START,
+    );
     serf.members.expire_missing_members(&mut serf.cx);
     assert_eq!((serf.member_count(), serf.status_of("b")), (MAX_MEMBERS, None));
 

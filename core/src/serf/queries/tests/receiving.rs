@@ -543,7 +543,7 @@ fn a_relay_message_is_forwarded_only_to_a_member() {
             ltime: 1,
             name: "deploy",
             payload,
-            coalesce: false,
+            ..Default::default()
         }))
     };
     // A datagram holds 1,400 bytes, of which one is the type byte.

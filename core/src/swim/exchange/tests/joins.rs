@@ -37,9 +37,7 @@ fn begin_join(node: &mut TestNode, id: u64, hosts: &[u8], mode: JoinMode) {
     let targets = hosts.iter().map(contact).collect();
     node.with(|swim, cx| {
         let members = &swim.detector.liveness.view.members;
-        swim.detector
-            .joins
-            .begin(cx, members, JoinId(id), targets, false, mode);
+        swim.detector.joins.begin(cx, members, JoinId(id), targets, mode);
     });
 }
 
@@ -53,7 +51,7 @@ fn join_by_name(node: &mut TestNode) -> Dial {
         addr: addr(2),
         name: Some("n2".into()),
     };
-    node.with(|swim, cx| swim.join(cx, JoinId(1), vec![target], false));
+    node.with(|swim, cx| swim.join(cx, JoinId(1), vec![target]));
     node.take_dial("ping")
 }
 
@@ -362,7 +360,7 @@ fn push_pulls_after_three_acks(node: &mut TestNode, mode: JoinMode) -> Vec<Dial>
         addr: addr(host),
         name: Some(format!("n{host}").into()),
     };
-    node.with(|swim, cx| swim.join(cx, JoinId(1), (2..=4).map(contact).collect(), false));
+    node.with(|swim, cx| swim.join(cx, JoinId(1), (2..=4).map(contact).collect()));
     set_mode(node, mode);
     for ping in node.take_dials() {
         ack_ping(node, &ping, ACCEPTS_RANGES);

@@ -12,7 +12,7 @@ use crate::swim::test_node::*;
 use crate::swim::{SyncReason, encoded};
 use crate::wire::contents::{Contents, Layout, Subject};
 use crate::wire::ranges::{DEFERRED, Ranges, SAME};
-use crate::wire::{PushPullState, RingEvent, SerfMessage, UserEvents};
+use crate::wire::{EventFilter, PushPullState, RingEvent, SerfMessage, UserEvents};
 
 /// The node "me" and its peer "n2", which both list each other and n3 to n40.
 fn two_nodes() -> (TestNode, TestNode) {
@@ -191,14 +191,14 @@ fn a_node_resends_its_own_record_in_a_push_pull_only_after_a_refutation() {
 #[test]
 fn events_below_the_receivers_minimum_lamport_time_are_neither_compared_nor_sent() {
     let (mut node, mut peer) = two_nodes();
-    node.env.event_floor = 5;
+    node.env.event_filter.floor = 5;
     node.env.user_state = state_with_events(&[3, 5, 6]);
     peer.env.user_state = state_with_events(&[4, 5, 6]);
     let messages = push_pull(&mut node, &mut peer);
     assert!(events_in(&messages.reply).is_empty());
     assert_eq!(messages.follow_up, None);
 
-    peer.env.event_floor = 7;
+    peer.env.event_filter.floor = 7;
     node.env.user_state = state_with_events(&[6, 7, 8]);
     peer.env.user_state = state_with_events(&[4, 5]);
     let messages = push_pull(&mut node, &mut peer);
@@ -207,7 +207,36 @@ fn events_below_the_receivers_minimum_lamport_time_are_neither_compared_nor_sent
 }
 
 #[test]
-fn a_restarted_node_restores_members_and_events_from_matching_digests() {
+fn events_below_the_floor_are_exchanged_if_they_are_stamped_after_the_receivers_first_contact() {
+    let stamped = |ltimes: [u64; 2]| {
+        let slot = |ltime| {
+            let events = vec![RingEvent {
+                sender: "n3",
+                stamp: 10 * ltime,
+                ..RingEvent::default()
+            }];
+            Some(UserEvents { events, ltime })
+        };
+        let state = PushPullState {
+            events: ltimes.map(slot).into(),
+            ..PushPullState::default()
+        };
+        encoded(|out| state.encode(out))
+    };
+    let (mut node, mut peer) = two_nodes();
+    node.env.event_filter = EventFilter { floor: 9, since: 20 };
+    node.env.user_state = stamped([4, 5]);
+    peer.env.event_filter = EventFilter { floor: 9, since: 40 };
+    peer.env.user_state = stamped([2, 3]);
+
+    let messages = push_pull(&mut node, &mut peer);
+
+    assert_eq!(events_in(&messages.reply), [3]);
+    assert_eq!(events_in(&messages.follow_up.unwrap()), [5]);
+}
+
+#[test]
+fn a_restarted_node_restores_members_from_matching_digests_and_downloads_no_stored_event() {
     let (_, mut peer) = two_nodes();
     peer.env.user_state = with_status_times(&state_with_events(&[4, 5, 6]), 2..=40);
     let mut node = TestNode::new(&[]);
@@ -215,7 +244,7 @@ fn a_restarted_node_restores_members_and_events_from_matching_digests() {
     node.env.unmet = Vec::from_iter((2..=41).map(member));
     node.env.user_state = state_with_events(&[]);
     node.env.state_with_withheld_events = Some(state_with_events(&[4, 5, 6]));
-    node.env.event_floor = 5;
+    node.env.event_filter.floor = 5;
 
     let messages = push_pull(&mut node, &mut peer);
 
@@ -228,7 +257,7 @@ fn a_restarted_node_restores_members_and_events_from_matching_digests() {
         node.swim.members().find("n41").is_none(),
         "the peer does not list it"
     );
-    assert_eq!(events_in_state(&node.env.merged_states[0]), [5, 6]);
+    assert!(events_in(&messages.reply).is_empty());
 }
 
 /// Adds the Lamport time 0 as the last intent of each of these members.

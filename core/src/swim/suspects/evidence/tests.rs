@@ -63,9 +63,7 @@ fn end_streams(swim: &mut Swim, now: Time, case: Case, env: &mut TestEnv) {
         };
         let ack = StreamMessage::Ack(Ack {
             seq_no,
-            payload: &[],
-            digest: &[],
-            turn: 0,
+            ..Ack::default()
         });
         let result = if answers {
             Ok(Some(&ack))
