@@ -12,6 +12,8 @@ pub mod backup;
 pub mod device;
 pub mod disk;
 pub mod embedded;
+pub mod event_client;
+pub mod event_scope;
 #[cfg(target_os = "linux")]
 pub mod hosts;
 #[cfg(unix)]

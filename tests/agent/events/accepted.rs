@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::support::event_scope::let_events_age;
 use crate::support::rough::{LinkQuality, LossyProxy};
 use crate::support::{
     Agent, AgentBuilder, KEY_16, KEY_32, Kind, TIMEOUT, eventually, run_in_parallel, until, wait_all_alive,
@@ -151,7 +152,7 @@ fn an_event_that_waits_for_the_join_survives_a_kill_and_is_sent_once() {
     wait_for_deploys(&[&a, &b], &["v1", "v2", "v3"]);
 }
 
-/// The new host `c` skips events with the Lamport time that `b` had before its join.
+/// The events are older than the new host `c`, although they get their Lamport times after its join.
 #[test]
 fn an_event_reaches_the_cluster_after_a_late_join_and_runs_once_on_its_sender() {
     let [mut a, mut b] = cluster_with_waiting_event();
@@ -160,14 +161,15 @@ fn an_event_reaches_the_cluster_after_a_late_join_and_runs_once_on_its_sender() 
     wait_for_deploys(&[&b], &["v2", "v3"]);
     stop(&mut b, "TERM");
 
+    let_events_age();
     a.restart();
     let c = builder("c").join(&a).start();
     b.restart();
-    wait_for_deploys(&[&c], &["v2", "v3"]);
     wait_for_deploys(&[&b], &["v2", "v3", "v1"]);
     deploy(&b, "v4");
     wait_for_deploys(&[&a], &["v1", "v2", "v3", "v4"]);
     wait_for_deploys(&[&b], &["v2", "v3", "v1", "v4"]);
+    wait_for_deploys(&[&c], &["v4"]);
 }
 
 /// The Lamport time that the agent's next event gets.
@@ -221,21 +223,34 @@ fn a_new_host_does_not_run_an_event_that_its_first_peer_has_handled_alone() {
 
 #[test]
 fn a_retired_host_sends_no_waiting_event_to_its_next_cluster() {
+    // A cluster that is founded after the host's last contact would count as its own, rebuilt.
+    let other = builder("other").start();
+    deploy(&other, "own");
+    let [_a, mut b] = cluster_with_waiting_event();
+    b.cli(&["leave"]).success();
+    b.wait_for_exit();
+
+    b.restart();
+    b.cli(&["join", &other.address()]).success();
+    deploy(&b, "new");
+    until("the event arrives", || other.read("runs").contains("new"));
+    assert_eq!(other.lines("runs"), ["own", "new"]);
+    b.wait_for_log("(0 stored, 1 not yet sent)");
+}
+
+#[test]
+fn a_host_that_has_never_had_a_peer_sends_its_waiting_event_through_another_seed() {
     let [mut seed, other] = ["seed", "other"].map(|name| builder(name).start());
     stop(&mut seed, "TERM");
     let mut b = builder("b")
         .arg(format!("-retry-join={}", seed.address()))
         .start();
-    deploy(&b, "old");
-    b.cli(&["leave"]).success();
-    b.wait_for_exit();
+    deploy(&b, "boot");
+    stop(&mut b, "TERM");
 
     b.set_args(flags(&[&format!("-retry-join={}", other.address())]));
     b.restart();
-    deploy(&b, "new");
-    until("the event arrives", || other.read("runs").contains("new"));
-    assert_eq!(other.lines("runs"), ["new"]);
-    b.wait_for_log("has left its cluster permanently");
+    wait_for_deploys(&[&other, &b], &["boot"]);
 }
 
 #[test]
@@ -418,9 +433,8 @@ fn a_host_that_its_only_peer_has_forgotten_catches_up() {
 }
 
 #[test]
-fn a_host_restarted_with_a_new_key_catches_up_but_spreads_no_old_events() {
+fn a_host_restarted_twice_with_a_new_key_catches_up_and_sends_its_waiting_event() {
     let [mut a, mut b] = cluster(|builder| builder);
-    // Each host uses the first Lamport time while the other one is down.
     stop(&mut b, "TERM");
     deploy(&a, "missed");
     stop(&mut a, "TERM");
@@ -442,9 +456,9 @@ fn a_host_restarted_with_a_new_key_catches_up_but_spreads_no_old_events() {
     b.restart();
 
     until("b has caught up", || b.read("runs").contains("missed"));
-    a.cli(&["join", "-replay", &b.address()]).success();
+    wait_for_deploys(&[&a], &["missed", "old key"]);
     deploy(&a, "end");
-    wait_for_deploys(&[&a], &["missed", "end"]);
+    wait_for_deploys(&[&a, &b], &["missed", "old key", "end"]);
 }
 
 #[test]

@@ -36,6 +36,15 @@ const FILTERS: [(&str, &str); 13] = [
     ("", "bare"),
 ];
 
+/// The agent's name, and the variables that Serf does not set.
+const UNCOMPARED_VARIABLES: [&str; 5] = [
+    "SERF_SELF_NAME=",
+    "SERF_RPC_ADDR=",
+    "SERF_USER_AGE=",
+    "SERF_USER_SENDER=",
+    "SERF_USER_STAMP=",
+];
+
 /// An agent with the fast `local` profile.
 fn builder(kind: Kind, name: &str) -> AgentBuilder {
     AgentBuilder::new(kind, name).arg("-profile=local")
@@ -63,8 +72,7 @@ impl Records {
             let (variables, input) = record.split_once("--\n").unwrap();
             let variables: String = variables
                 .lines()
-                // Serf does not give scripts its address.
-                .filter(|line| !line.starts_with("SERF_SELF_NAME=") && !line.starts_with("SERF_RPC_ADDR="))
+                .filter(|line| !UNCOMPARED_VARIABLES.iter().any(|prefix| line.starts_with(prefix)))
                 .map(|line| line.to_string() + "\n")
                 .collect();
             let event = variables.lines().next().unwrap();

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::support::{Kind, TIMEOUT, eventually};
 use cluster::{Cluster, REJOIN_TIMEOUT, Request};
-use fyrd_core::node::memory::{Commit, Marks, Record};
+use fyrd_core::node::memory::{Commit, Record};
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Recorder};
 use history::{Guarantee, StoredState, Violation};
@@ -131,15 +131,14 @@ fn assert_fault_detected_filtered(
 }
 
 /// Changes a snapshot through the product's own API.
-fn rewrite(cluster: &Cluster, change: impl FnOnce(&mut Recorder, &StoredState) -> Marks) {
+fn rewrite(cluster: &Cluster, change: impl FnOnce(&mut Recorder, &StoredState)) {
     let stored = cluster.subject.stored();
     let settings = snapshot::SnapshotConfig::new(&cluster.subject.store(), SUBJECT);
     cluster.runtime.block_on(async {
         let (_, mut recorder) = snapshot::open(settings, Time::ZERO).expect("the store");
-        let marks = change(&mut recorder, &stored);
+        change(&mut recorder, &stored);
         recorder.commit(Commit {
             number: 1,
-            marks,
             ..Commit::default()
         });
         recorder.finish(TIMEOUT).await;
@@ -171,7 +170,6 @@ fn the_history_checker_detects_events_and_queries_missing_from_the_snapshot() {
             for ltime in &stored.queries {
                 recorder.note(Record::ForgetQueries(*ltime));
             }
-            Marks::default()
         });
     };
     assert_fault_detected(forget, &[Guarantee::Kept, Guarantee::Once]);
@@ -185,7 +183,6 @@ fn the_history_checker_detects_members_missing_from_the_snapshot() {
             for name in stored.members.keys() {
                 recorder.note(Record::ForgetMember(name.as_str().into()));
             }
-            Marks::default()
         });
     };
     // Gossip may still bring some of the missed events.
@@ -194,16 +191,13 @@ fn the_history_checker_detects_members_missing_from_the_snapshot() {
 }
 
 #[test]
-fn the_history_checker_detects_an_event_floor_that_is_too_high() {
-    let raise_floor = |cluster: &mut Cluster| {
-        rewrite(cluster, |_, stored| Marks {
-            incarnation: stored.clocks.incarnation as u32,
-            member: stored.clocks.member,
-            event: stored.clocks.event,
-            query: stored.clocks.query,
-            event_floor: stored.clocks.event + 100,
-            query_floor: 0,
-        });
+fn the_history_checker_detects_a_first_contact_that_is_too_late() {
+    const HOUR_MS: u64 = 3_600_000;
+    let postpone = |cluster: &mut Cluster| {
+        let contents = snapshot::read(&cluster.subject.store()).expect("the store");
+        let mut install = contents.memory.install.expect("an install");
+        install.since = Some(install.time + HOUR_MS);
+        rewrite(cluster, |recorder, _| recorder.note(Record::Install(install)));
     };
-    assert_fault_detected(raise_floor, &[Guarantee::Delivered]);
+    assert_fault_detected(postpone, &[Guarantee::Delivered]);
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use fyrd_core::node::StoreStatus;
-use fyrd_core::node::memory::{Commit, Marks, PersistedState, Record, SeenEvent};
+use fyrd_core::node::memory::{Commit, EventRole, Marks, PersistedState, Record, SeenEvent};
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -58,6 +58,9 @@ fn event_record(ltime: u64) -> Record {
         place: 0,
         name: format!("event-{ltime}").into(),
         payload: vec![7; 500].into(),
+        stamp: ltime,
+        sender: Some("peer".into()),
+        role: EventRole::Received,
     })
 }
 

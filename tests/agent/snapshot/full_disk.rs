@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use fyrd_core::node::StoreStatus;
-use fyrd_core::node::memory::{Commit, InMemoryStore, Marks, Record, SeenEvent};
+use fyrd_core::node::memory::{Commit, EventRole, InMemoryStore, Marks, Record, SeenEvent};
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 
@@ -95,6 +95,9 @@ impl FakeDriver {
             place: 0,
             name: "deploy".into(),
             payload: vec![7; 3_000].into(),
+            stamp: self.ltime,
+            sender: Some("peer".into()),
+            role: EventRole::Received,
         };
         let mut records = vec![Record::Event(event)];
         if self.ltime > 100 {

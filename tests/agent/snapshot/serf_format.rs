@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually, wait_all_alive, wait_for_statuses};
 use fyrd_core::addr::RawAddr;
-use fyrd_core::node::memory::{Marks, MemberRecord, PersistedState, SeenEvent};
+use fyrd_core::node::memory::{EventRole, Marks, MemberRecord, PersistedState, SeenEvent};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
@@ -139,6 +139,9 @@ fn persisted_state(peer: &Agent, seen: u64) -> PersistedState {
             place: 0,
             name: "e".into(),
             payload: Box::default(),
+            stamp: 1,
+            sender: Some("peer".into()),
+            role: EventRole::Received,
         }],
         ..PersistedState::default()
     }
