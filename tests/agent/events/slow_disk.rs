@@ -1,17 +1,14 @@
 //! With a slow disk, an RPC client's `event` succeeds only once the event is stored or sent
 //! (docs/internals/storage.md#accepted-events).
 
-use std::io::Write;
-use std::net::{Ipv4Addr, TcpStream};
-
-use serde_json::{Value, json};
-
+use crate::support::event_client::EventClient;
 use crate::support::tier::Tier;
-use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, run_in_parallel, until};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, run_in_parallel, until};
 
-/// Delays each sync for longer than messages wait for the disk, unless the file `fast` exists at the start.
+/// Delays each sync for longer than messages wait for the disk, unless the file `fast` exists at the start. Without
+/// seccomp, strace stops the agent at every system call, and a burst on a busy machine lasts for many syncs.
 const STRACE_WRAPPER: &str = r#"[ "$1" = agent ] && [ ! -e fast ] || exec "$0" "$@"
-exec strace -D -f -o trace -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter=300ms "$0" "$@""#;
+exec strace -D -f --seccomp-bpf -o trace -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter=300ms "$0" "$@""#;
 
 #[test]
 #[ignore = "tools"]
@@ -66,7 +63,7 @@ fn pipelined_events_share_their_flushes_and_keep_their_order() {
     let payloads: Vec<String> = (0..100).map(|number| number.to_string()).collect();
     let before = flushes(&agent);
 
-    let mut client = Client::connect(&agent);
+    let mut client = EventClient::connect(&agent);
     for payload in &payloads {
         client.send_event(payload);
     }
@@ -88,7 +85,7 @@ fn concurrent_clients_share_their_flushes() {
     let before = flushes(&agent);
 
     run_in_parallel(&["v1"; 30], |payload| {
-        let mut client = Client::connect(&agent);
+        let mut client = EventClient::connect(&agent);
         client.send_event(payload);
         client.expect_success();
     });
@@ -113,55 +110,11 @@ fn flushes(agent: &Agent) -> u64 {
 
 /// Sends events one by one, and kills the agent right after the last answer. Its next start has a fast disk.
 fn send_and_kill(agent: &mut Agent, payloads: &[&str]) {
-    let mut client = Client::connect(agent);
+    let mut client = EventClient::connect(agent);
     for payload in payloads {
         client.send_event(payload);
         client.expect_success();
     }
     agent.kill();
     agent.write("fast", "");
-}
-
-/// An RPC client that, unlike the CLI, sends no further request after an event.
-struct Client {
-    stream: TcpStream,
-    sent_count: u64,
-    answered_count: u64,
-}
-
-impl Client {
-    fn connect(agent: &Agent) -> Client {
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, agent.rpc_port())).expect("the RPC port");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-        let mut client = Client {
-            stream,
-            sent_count: 0,
-            answered_count: 0,
-        };
-        client.send("handshake", json!({"Version": 1}));
-        client.expect_success();
-        client
-    }
-
-    fn send_event(&mut self, payload: &str) {
-        self.send(
-            "event",
-            json!({"Name": "deploy", "Payload": payload, "Coalesce": false}),
-        );
-    }
-
-    fn send(&mut self, command: &str, body: Value) {
-        self.sent_count += 1;
-        let header = json!({"Command": command, "Seq": self.sent_count});
-        let request = [header, body].map(|part| rmp_serde::to_vec(&part).expect("MessagePack"));
-        self.stream.write_all(&request.concat()).expect("the agent reads");
-    }
-
-    /// Reads the next answer, which must be that of the oldest request.
-    #[track_caller]
-    fn expect_success(&mut self) {
-        self.answered_count += 1;
-        let answer: Value = rmp_serde::from_read(&self.stream).expect("an answer");
-        assert_eq!(answer, json!({"Error": "", "Seq": self.answered_count}));
-    }
 }
