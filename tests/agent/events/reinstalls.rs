@@ -1,123 +1,116 @@
-//! A host that returns with its snapshot catches up, and passes no old events to hosts that were reinstalled meanwhile.
+//! Hosts with a new disk run no old events, and neither they nor their peers lose a new one.
 
-use std::fs;
+use crate::support::event_scope::{
+    assert_handles_in_any_order, let_events_age, reinstall, sync_and_send_end,
+};
+use crate::support::restarts::{assert_handles, plain, send, stop, wait_for_end_of_gossip};
+use crate::support::{Agent, wait_all_alive};
 
-use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, until, wait_all_alive};
-
-fn builder(kind: Kind, name: &str) -> AgentBuilder {
-    AgentBuilder::new(kind, name).key(Some(KEY_32)).args([
-        "-snapshot=snapshot",
-        "-tag=role=web",
-        "-event-handler=user=echo $SERF_USER_EVENT >>events",
-    ])
-}
-
-fn send(agent: &Agent, name: &str) {
-    agent.cli(&["event", "-coalesce=false", name]).success();
-}
-
-/// Waits until each agent has handled the last of these events, and asserts that it has handled exactly these.
-#[track_caller]
-fn assert_handled(agents: &[&Agent], expected: &[&str]) {
-    for agent in agents {
-        until("the last event is handled", || {
-            agent.lines("events").last().map(String::as_str) == expected.last().copied()
-        });
-        assert_eq!(agent.lines("events"), expected, "{}", agent.name());
+#[test]
+fn rebuilt_servers_run_no_old_event_of_two_hosts_that_were_off() {
+    let mut s1 = plain("s1").start();
+    let [mut s2, mut a, mut b] = ["s2", "a", "b"].map(|name| plain(name).join(&s1).start());
+    wait_all_alive(&[&s1, &s2, &a, &b]);
+    send(&s1, "reboot");
+    for agent in [&s1, &s2, &a, &b] {
+        assert_handles(agent, &["reboot"]);
     }
-}
+    for agent in [&mut a, &mut b, &mut s2, &mut s1] {
+        stop(agent, "KILL");
+    }
 
-/// Kills an agent once its snapshot has all its events.
-fn kill_when_stored(agent: &mut Agent) {
-    eventually("the events are stored", TIMEOUT, || {
-        let info = agent.info();
-        let is_stored = info["serf"]["event_time"] == info["snapshot"]["event_time"];
-        is_stored.then_some(()).ok_or_else(|| format!("{info:?}"))
-    });
-    agent.kill();
-}
+    let_events_age();
+    reinstall(&mut s1);
+    reinstall(&mut s2);
+    Agent::restart_together(vec![&mut a, &mut b]);
+    wait_all_alive(&[&s1, &s2, &a, &b]);
 
-/// Starts a stopped agent with an empty disk.
-fn reinstall(agent: &mut Agent) {
-    fs::remove_dir_all(agent.file("snapshot")).unwrap();
-    fs::remove_file(agent.file("events")).unwrap();
-    agent.restart();
+    sync_and_send_end(&[&a, &b, &s1, &s2]);
+    for agent in [&s1, &s2, &a, &b] {
+        assert_handles(agent, &["reboot", "end"]);
+    }
 }
 
 #[test]
-#[ignore = "tools"]
-fn reinstalled_hosts_and_a_new_serf_member_run_no_old_events_of_a_host_that_was_off() {
-    let mut a = builder(Kind::Fyrd, "a").start();
-    let mut b = builder(Kind::Fyrd, "b").join(&a).start();
-    let mut old = builder(Kind::Fyrd, "old").join(&a).start();
-    wait_all_alive(&[&a, &b, &old]);
-    send(&a, "reboot");
-    assert_handled(&[&a, &b, &old], &["reboot"]);
-    for agent in [&mut old, &mut a, &mut b] {
-        kill_when_stored(agent);
+fn a_host_that_was_off_runs_the_events_of_its_rebuilt_cluster() {
+    let mut seed = plain("seed").start();
+    let [mut a, mut off] = ["a", "off"].map(|name| plain(name).join(&seed).start());
+    wait_all_alive(&[&seed, &a, &off]);
+    send(&seed, "reboot");
+    for agent in [&mut off, &mut a, &mut seed] {
+        assert_handles(agent, &["reboot"]);
+    }
+    for agent in [&mut off, &mut a, &mut seed] {
+        stop(agent, "KILL");
     }
 
+    let_events_age();
+    reinstall(&mut seed);
     reinstall(&mut a);
-    reinstall(&mut b);
-    let serf = builder(Kind::Serf, "serf").join(&a).start();
-    wait_all_alive(&[&a, &b, &serf]);
-    send(&a, "provision");
-    assert_handled(&[&a, &b, &serf], &["provision"]);
+    // It gets the Lamport time that `reboot` had.
+    send(&seed, "provision");
+    off.restart();
+    wait_all_alive(&[&seed, &a, &off]);
 
-    old.restart();
-    wait_all_alive(&[&a, &b, &serf, &old]);
-    for peer in [&a, &b, &serf] {
-        old.cli(&["join", &peer.address()]).success();
-    }
-    send(&old, "new");
-    assert_handled(&[&a, &b, &serf], &["provision", "new"]);
-    assert_eq!(
-        old.log_count("Not passing on the user events in the snapshot (1)"),
-        1
-    );
-
-    // Serf shows the install ID neither as a tag, nor as a part of one.
-    for member in serf.members().unwrap() {
-        assert_eq!(member.tags, [("role".to_owned(), "web".to_owned())].into());
+    sync_and_send_end(&[&off, &seed, &a]);
+    for agent in [&seed, &a, &off] {
+        assert_handles(agent, &["reboot", "provision", "end"]);
     }
 }
 
+/// The boot event has the first Lamport time, which was history when the worker joined.
 #[test]
-#[ignore = "tools"]
-fn a_host_that_has_left_catches_up_when_it_is_joined_again_through_serf() {
-    let serf = builder(Kind::Serf, "serf").start();
-    let mut retired = builder(Kind::Fyrd, "retired").join(&serf).start();
-    wait_all_alive(&[&serf, &retired]);
-    retired.cli(&["leave"]).success();
-    assert_eq!(retired.wait_for_exit(), Some(0));
-    send(&serf, "missed");
-    assert_handled(&[&serf], &["missed"]);
+fn a_later_member_runs_the_boot_event_of_the_only_seed_with_a_new_disk() {
+    let mut seed = plain("seed").arg("-retry-join=127.0.0.1:{port}").start();
+    let founder = plain("founder").join(&seed).start();
+    send(&founder, "v1");
+    send(&founder, "v2");
+    for agent in [&seed, &founder] {
+        assert_handles(agent, &["v1", "v2"]);
+        wait_for_end_of_gossip(agent);
+    }
+    let worker = plain("worker").join(&seed).start();
+    wait_all_alive(&[&seed, &founder, &worker]);
 
-    retired.restart();
-    wait_all_alive(&[&serf, &retired]);
-    send(&retired, "new");
-    assert_handled(&[&retired], &["missed", "new"]);
+    // No member may bring the cluster's event clock before the event is sent.
+    founder.signal("STOP");
+    worker.signal("STOP");
+    stop(&mut seed, "KILL");
+    reinstall(&mut seed);
+    send(&seed, "boot");
+    assert_handles(&seed, &["v1", "v2", "boot"]);
+    founder.signal("CONT");
+    worker.signal("CONT");
+    wait_all_alive(&[&seed, &founder, &worker]);
+
+    sync_and_send_end(&[&founder, &seed, &worker]);
+    assert_handles_in_any_order(&worker, &["boot", "end"]);
+    for agent in [&seed, &founder] {
+        assert_handles_in_any_order(agent, &["v1", "v2", "boot", "end"]);
+    }
 }
 
 #[test]
 fn stored_events_reach_a_restarted_peer_although_the_seed_has_a_new_disk() {
-    let mut seed = builder(Kind::Fyrd, "seed").start();
-    let mut a = builder(Kind::Fyrd, "a").join(&seed).start();
-    let mut b = builder(Kind::Fyrd, "b").join(&seed).start();
+    let mut seed = plain("seed").start();
+    let [mut a, mut b] = ["a", "b"].map(|name| plain(name).join(&seed).start());
     wait_all_alive(&[&seed, &a, &b]);
     send(&a, "v1");
-    assert_handled(&[&seed, &a, &b], &["v1"]);
-    kill_when_stored(&mut b);
+    assert_handles(&b, &["v1"]);
+    stop(&mut b, "KILL");
     send(&a, "missed");
-    assert_handled(&[&seed, &a], &["v1", "missed"]);
-    kill_when_stored(&mut a);
-    seed.kill();
+    assert_handles(&seed, &["v1", "missed"]);
+    stop(&mut a, "KILL");
+    stop(&mut seed, "KILL");
 
+    let_events_age();
     reinstall(&mut seed);
     a.restart();
-    a.wait_for_log("Not passing on the user events in the snapshot");
     b.restart();
-    until("b catches up", || {
-        b.lines("events").contains(&"missed".to_owned())
-    });
+    assert_handles(&b, &["v1", "missed"]);
+
+    sync_and_send_end(&[&a, &b, &seed]);
+    for agent in [&seed, &a, &b] {
+        assert_handles(agent, &["v1", "missed", "end"]);
+    }
 }
