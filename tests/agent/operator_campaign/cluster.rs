@@ -180,9 +180,16 @@ impl Cluster {
 impl Cluster {
     /// Returns the number of the event, if the host may send one.
     pub fn send(&mut self, host: usize) -> Option<usize> {
+        for (number, host) in self.hosts.iter().enumerate() {
+            if host.has_joined_a_seed() {
+                self.events.join(number);
+            }
+        }
+
         let number = self.events.may_send(host).then(|| self.events.send(host))?;
         self.cli(host, &["event", "-coalesce=false", "deploy", &number.to_string()])
             .success();
+        self.events.accept(number, Instant::now());
         Some(number)
     }
 
@@ -264,13 +271,13 @@ impl Cluster {
         };
 
         let config = Config::new(kind, self.setup, key, self.seeds(cluster, join_mode));
+        self.events.add_host(cluster, is_serf, Instant::now());
         let mut host = Host::new(&name, label, cluster, config);
         host.needs_dial = join_mode == JoinMode::IsDialled;
         self.journal
             .command(&host.label, start_command(&host, &host.config.flags()));
 
         self.hosts.push(host);
-        self.events.add_host(cluster, is_serf);
         self.keys.add_host();
         self.keys.start(number, Instant::now());
         self.queries.start(number);
@@ -375,7 +382,7 @@ impl Cluster {
             .note(format_args!("{} is renamed to {name}", host.label));
         host.agent.rename(&name);
         host.needs_dial = true;
-        self.events.lose_snapshot(number);
+        self.events.lose_snapshot(number, Instant::now());
     }
 
     pub fn force_leave(&mut self, by: usize, host: usize) {
@@ -406,7 +413,7 @@ impl Cluster {
         self.hosts[number].config.seeds = self.seeds(0, join_mode);
         let host = &mut self.hosts[number];
         host.needs_dial = join_mode == JoinMode::IsDialled;
-        self.events.lose_snapshot(number);
+        self.events.lose_snapshot(number, Instant::now());
         self.keys.lose_snapshot(number);
         if !host.config.has_keyring_file() {
             self.keys.fall_back(number, host.config.key);
@@ -417,7 +424,7 @@ impl Cluster {
         self.hosts[host].config.seeds = self.seeds(1, JoinMode::Dials);
         self.hosts[host].cluster = 1;
         self.configure_key(host, SECOND_KEY);
-        self.events.move_to(host, 1);
+        self.events.move_to(host, 1, Instant::now());
     }
 }
 

@@ -185,6 +185,12 @@ impl Host {
         self.agent.log().split_off(self.log_start)
     }
 
+    /// Whether the running agent has reached a seed other than itself.
+    pub fn has_joined_a_seed(&self) -> bool {
+        let is_own_seed = self.config.seeds.contains(&self.agent.address());
+        self.is_up && !is_own_seed && self.log_since_start().contains("Join completed")
+    }
+
     pub fn runs(&self) -> Vec<Run> {
         runs::parse(&self.agent.read("runs"))
     }

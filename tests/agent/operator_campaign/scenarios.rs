@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::actions::Action::{self, *};
 use super::actions::{HOSTS, HandlerChange, JoinMode, KeyStep, Setup, Signal};
 use super::cluster::{TIMEOUT, run};
+use crate::support::event_scope::JOIN_TOLERANCE;
 
 fn all() -> Vec<usize> {
     (0..HOSTS).collect()
@@ -85,6 +86,22 @@ fn a_host_without_a_snapshot_skips_old_events_when_a_peer_dials_it() {
         DeleteSnapshot(1, JoinMode::IsDialled),
     ];
     run("deleted snapshot", Setup::default(), &actions);
+}
+
+#[test]
+fn a_host_whose_first_peer_is_new_too_gets_all_new_events_and_no_old_one() {
+    let actions = [
+        Stop(vec![0], Signal::Term),
+        Send(1),
+        Pause(JOIN_TOLERANCE),
+        DeleteSnapshot(0, JoinMode::Dials),
+        Start(0),
+        Send(0),
+        AddHost(JoinMode::Dials),
+        Send(HOSTS),
+        Send(1),
+    ];
+    run("new first peer", Setup::default(), &actions);
 }
 
 #[test]

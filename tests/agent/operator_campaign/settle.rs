@@ -152,18 +152,20 @@ impl Cluster {
         self.events.settle(&observations);
     }
 
-    /// An event or query that is still gossiped would be new to the next host that joins. A lone host gets no time
-    /// to drain its queues, because it must not pass on either.
+    /// A query that is still gossiped would be new to the next host that joins, and so would an event of Serf. A lone host
+    /// gets no time to drain its queues, because it must not pass on either.
     fn check_gossip_has_ended(&mut self) -> Vec<Finding> {
         if self.is_alone(0) {
             return Vec::new();
         }
 
+        let mut queues = vec!["query_queue"];
+        if self.setup.has_serf {
+            queues.push("event_queue");
+        }
         let check = |(number, host): (usize, &Host)| {
             let info = host.agent.info();
-            let queue = ["event_queue", "query_queue"]
-                .into_iter()
-                .find(|&queue| info["serf"][queue] != "0")?;
+            let queue = queues.iter().find(|&&queue| info["serf"][queue] != "0")?;
             Some(Finding::pending(
                 Violation::NoConvergence,
                 number,

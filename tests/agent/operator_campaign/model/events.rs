@@ -1,13 +1,18 @@
 //! Which events each handler must run, may run, and must not run (docs/events.md#event-delivery,
 //! docs/events.md#event-order, docs/handlers.md#handlers-and-restarts).
 //!
+//! A host handles each event that was sent after it first joined, once, and none from before. Only a cluster with a Serf
+//! member is allowed more, because the events that Serf sends or passes on have no stamp.
+//!
 //! An event is open until the cluster settles. Then each count of its runs is final, and only a restored snapshot
 //! allows another run.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use super::super::findings::{Finding, Violation};
 use super::runs::{Handler, Run};
+use crate::support::event_scope::JOIN_TOLERANCE;
 
 /// The handler runs and the log of one host.
 #[derive(Default)]
@@ -26,6 +31,8 @@ struct Event {
     cluster: usize,
     sender: usize,
     is_open: bool,
+    /// A moment by which the event had its stamp. `None` for a boot event, whose stamp may move up to its sender's join.
+    stamped_by: Option<Instant>,
     /// The event is in the sender's snapshot.
     is_flushed: bool,
     /// The sender may have lost it before any other host got it.
@@ -40,7 +47,7 @@ struct Host {
     has_joined: bool,
     /// By event number and handler. A handler must not run for an event without an entry.
     expectations: BTreeMap<(usize, Handler), Expectation>,
-    /// The first event that was still open when the host last joined a cluster without a snapshot of it.
+    /// The first event that was sent after the host last lost its snapshot.
     first_event: usize,
     /// The first event that its backup may lack.
     backup: usize,
@@ -62,18 +69,25 @@ const HANDLERS: [Handler; 2] = [Handler::Deploy, Handler::Audit];
 
 /// Model updates for the operator's actions.
 impl Events {
-    pub fn add_host(&mut self, cluster: usize, is_serf: bool) {
+    pub fn add_host(&mut self, cluster: usize, is_serf: bool, now: Instant) {
         self.hosts.push(Host {
             cluster,
             is_serf,
             ..Host::default()
         });
-        self.lose_snapshot(self.hosts.len() - 1);
+        self.lose_snapshot(self.hosts.len() - 1, now);
     }
 
-    /// Whether this host's clock is sure to be ahead of all settled events. If not, others may skip what it sends.
+    /// Whether the others must handle what this host sends. Serf skips an event whose Lamport time is too old.
     pub fn may_send(&self, host: usize) -> bool {
-        self.hosts[host].has_joined
+        self.hosts[host].has_joined || !self.has_serf()
+    }
+
+    /// Records that the host has met a peer, so it must handle all later events.
+    pub fn join(&mut self, host: usize) {
+        if !self.has_serf() {
+            self.hosts[host].has_joined = true;
+        }
     }
 
     /// Returns the number of the event.
@@ -84,13 +98,15 @@ impl Events {
             cluster,
             sender,
             is_open: true,
+            stamped_by: None,
             is_flushed: false,
             may_be_lost: false,
         });
 
-        for host in self.hosts.iter_mut().filter(|host| host.cluster == cluster) {
+        let hosts = self.hosts.iter_mut().enumerate();
+        for (index, host) in hosts.filter(|(_, host)| host.cluster == cluster) {
             let expectation = Expectation {
-                is_required: host.has_joined,
+                is_required: host.has_joined || index == sender,
                 allowed_runs: 1,
                 ..Expectation::default()
             };
@@ -98,6 +114,14 @@ impl Events {
                 .extend(HANDLERS.map(|handler| ((number, handler), expectation)));
         }
         number
+    }
+
+    /// Records that the command for this event has succeeded.
+    pub fn accept(&mut self, number: usize, now: Instant) {
+        let event = &mut self.events[number];
+        if self.hosts[event.sender].has_joined {
+            event.stamped_by = Some(now);
+        }
     }
 
     /// Records that the host's snapshot has the events that it has sent, and these runs.
@@ -134,15 +158,20 @@ impl Events {
         }
     }
 
-    pub fn lose_snapshot(&mut self, host: usize) {
+    /// Makes the host a new install, which joins after `now`.
+    pub fn lose_snapshot(&mut self, host: usize, now: Instant) {
         self.forget(host);
-        self.hosts[host].first_event = self.settled_count();
-        self.allow_again(host, |_, event, _| event.is_open);
+        self.hosts[host].first_event = self.events.len();
+        let has_serf = self.has_serf();
+        self.allow_again(host, |_, event, _| {
+            let may_be_new = event.stamped_by.is_none_or(|time| now < time + JOIN_TOLERANCE);
+            event.is_open && (may_be_new || has_serf)
+        });
     }
 
-    pub fn move_to(&mut self, host: usize, cluster: usize) {
+    pub fn move_to(&mut self, host: usize, cluster: usize, now: Instant) {
         self.hosts[host].cluster = cluster;
-        self.lose_snapshot(host);
+        self.lose_snapshot(host, now);
     }
 
     pub fn copy_snapshot(&mut self, host: usize) {
@@ -180,6 +209,10 @@ impl Events {
                 }
             }
         }
+    }
+
+    fn has_serf(&self) -> bool {
+        self.hosts.iter().any(|host| host.is_serf)
     }
 
     /// The number after the last settled event.
@@ -371,6 +404,7 @@ impl Events {
         let hides_gap = |run: &Run| run.ltime == earlier.ltime && run.event != earlier.event;
         event.sender == self.events[later.event].sender
             && !event.may_be_lost
+            && earlier.event < later.event
             && earlier.ltime < later.ltime
             && !observations
                 .iter()
@@ -412,7 +446,7 @@ mod tests {
     fn two_events() -> Events {
         let mut model = Events::default();
         for _ in 0..2 {
-            model.add_host(0, false);
+            model.add_host(0, false, Instant::now());
         }
         model.converge();
         for _ in 0..2 {
@@ -474,6 +508,23 @@ mod tests {
     }
 
     #[test]
+    fn a_new_host_may_run_only_the_events_of_its_last_second_and_must_run_later_ones() {
+        let start = Instant::now();
+        let mut model = Events::default();
+        model.add_host(0, false, start);
+        model.converge();
+        model.send(0);
+        model.accept(0, start);
+        model.add_host(0, false, start + JOIN_TOLERANCE);
+        model.join(1);
+        model.send(0);
+
+        assert_eq!(violations(&model, ran(&[1])), []);
+        assert_eq!(violations(&model, ran(&[0, 1])), [Violation::OldEvent]);
+        assert_eq!(violations(&model, ran(&[])), [Violation::MissedEvent]);
+    }
+
+    #[test]
     fn a_settled_event_runs_again_only_after_a_restore_from_before_it() {
         let after_settling = |then: fn(&mut Events)| {
             let mut model = two_events();
@@ -487,11 +538,11 @@ mod tests {
             [Violation::RepeatedEvent]
         );
         assert_eq!(
-            after_settling(|model| model.lose_snapshot(1)),
+            after_settling(|model| model.lose_snapshot(1, Instant::now())),
             [Violation::OldEvent]
         );
         assert_eq!(
-            after_settling(|model| model.move_to(1, 1)),
+            after_settling(|model| model.move_to(1, 1, Instant::now())),
             [Violation::ForeignEvent]
         );
         assert_eq!(after_settling(|model| model.restore_snapshot(1)), []);
