@@ -92,6 +92,10 @@ impl Serf {
             self.members.forget_last_cluster(&mut self.cx);
             self.dialer.forget_last_cluster();
         }
+        // A user who has asked for a replay means that join alone.
+        if oldest_open_join.is_none() {
+            self.events.set_replay(self.cx.config.replay);
+        }
     }
 
     /// Exchanges the events that this node has neither offered nor taken while it was in doubt. Call this after each input.

@@ -47,7 +47,7 @@ pub mod dial {
 pub use config::NodeConfig;
 #[doc(hidden)]
 pub use events::Startup;
-pub use events::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX, HELD_EVENT_BYTES_MAX};
+pub use events::{DEFERRED_BYTES_MAX, EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX, HELD_EVENT_BYTES_MAX};
 pub use join::Refusal;
 pub use keys::{MAX_OPEN_QUERIES, host_keys};
 pub use limits::USER_EVENT_HARD_LIMIT;
@@ -353,7 +353,7 @@ impl Serf {
     /// Like [`Serf::join`], for the configured seeds.
     pub fn join_seeds(&mut self, id: CommandId, targets: Vec<JoinTarget>, ignore_old: bool) {
         if !ignore_old {
-            self.events.enable_replay();
+            self.events.set_replay(true);
         }
         self.dialer.join(&mut self.cx, id, targets);
     }

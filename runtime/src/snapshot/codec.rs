@@ -29,14 +29,13 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use super::batch::Batch;
-use super::cursor::Cursor;
+use super::cursor::{Cursor, is_plausible_ltime};
 use super::leave::SeedsHash;
 use super::runs::{Run, RunId};
 use super::{early_events, install};
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::MAX_INCARNATION;
 use fyrd_core::node::memory::{EventRole, InstallRecord, Marks, MemberRecord, SeenEvent};
-use fyrd_core::serf::lamport::MAX_LTIME;
 use fyrd_core::serf::{MemberStatus, QueryKey};
 use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
@@ -206,14 +205,6 @@ fn checksum(key: &[u8], value: &[u8]) -> u64 {
     hasher.update(key);
     hasher.update(value);
     u64::from(hasher.finalize())
-}
-
-/// True if this Lamport time can be genuine. Peers can push a clock beyond [`MAX_LTIME`] by one
-/// [`MAX_LTIME_STEP`] at a time, but cannot realistically reach twice that value.
-///
-/// [`MAX_LTIME_STEP`]: fyrd_core::serf::lamport::MAX_LTIME_STEP
-pub(super) fn is_plausible_ltime(ltime: u64) -> bool {
-    ltime <= 2 * MAX_LTIME
 }
 
 /// True if this incarnation can be genuine. Peers can push an incarnation beyond [`MAX_INCARNATION`], so the

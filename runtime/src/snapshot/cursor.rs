@@ -1,5 +1,15 @@
 //! Reads the big-endian fields of a stored entry.
 
+use fyrd_core::serf::lamport::MAX_LTIME;
+
+/// True if this Lamport time can be genuine. Peers can push a clock beyond [`MAX_LTIME`] by one
+/// [`MAX_LTIME_STEP`] at a time, but cannot realistically reach twice that value.
+///
+/// [`MAX_LTIME_STEP`]: fyrd_core::serf::lamport::MAX_LTIME_STEP
+pub(super) fn is_plausible_ltime(ltime: u64) -> bool {
+    ltime <= 2 * MAX_LTIME
+}
+
 /// Reads the fields of an entry one after the other.
 pub(super) struct Cursor<'a>(pub &'a [u8]);
 

@@ -5,8 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::codec::is_plausible_ltime;
-use super::cursor::Cursor;
+use super::cursor::{Cursor, is_plausible_ltime};
 use super::runs::RunId;
 use fyrd_core::node::memory::EarlyEvent;
 

@@ -4,8 +4,7 @@
 //! All fields are u64: the event floor of the clocks, flags, time, Unix time of the record in nanoseconds, since, floor, last
 //! contact, seeds hash, four founding times, and the time, seeds hash and since of the first doubt, or zeros.
 
-use super::codec::is_plausible_ltime;
-use super::cursor::Cursor;
+use super::cursor::{Cursor, is_plausible_ltime};
 use fyrd_core::node::memory::{FirstDoubt, InstallRecord};
 use fyrd_core::time::Time;
 use fyrd_core::wire::FOUNDED_MAX;

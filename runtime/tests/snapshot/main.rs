@@ -289,7 +289,8 @@ fn a_cloned_snapshot_becomes_a_new_install_that_keeps_only_the_times() {
         let expected = InstallRecord {
             time: 900,
             recorded_at: NOW,
-            last_contact: 800,
+            // The stamp of the stored event is later than the last contact.
+            last_contact: 1000,
             ..InstallRecord::default()
         };
         for is_foreign in [true, false] {

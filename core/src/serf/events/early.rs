@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::cluster_time::{ClusterClock, millis};
+use super::cluster_time::millis;
 use super::install::Install;
 use crate::serf::context::Context;
 use crate::serf::memory::{EarlyEvent, PersistedState, Record};
@@ -192,20 +192,13 @@ impl EarlyEvents {
         self.phase == Phase::Waiting
     }
 
-    /// Moves the stamps by as much as the cluster time has jumped up to the first contact of this run, but not beyond the
-    /// present.
-    pub fn move_stamps(&mut self, cx: &mut Context, clock: &mut ClusterClock, is_new_install: bool) {
-        let jumps = clock.take_jumps();
+    /// Moves the stamps by as much as the cluster time has jumped up to the first contact of this run. They may then be in the
+    /// future, so each is limited when its event is sent.
+    pub fn move_stamps(&mut self, cx: &mut Context, jumps: i64, is_new_install: bool) {
         let allowance = if is_new_install { millis(BOOT_ALLOWANCE) } else { 0 };
-        let mut previous = 0;
         for queued in &mut self.queue {
-            let moved = queued
-                .event
-                .stamp
-                .saturating_add_signed(jumps)
-                .saturating_add(allowance);
-            queued.event.stamp = moved.min(clock.next_stamp(cx.now)).max(previous + 1);
-            previous = queued.event.stamp;
+            let moved = queued.event.stamp.saturating_add_signed(jumps);
+            queued.event.stamp = moved.saturating_add(allowance).max(1);
             queued.record(cx);
         }
     }
@@ -287,12 +280,13 @@ impl EarlyEvents {
                  cluster",
                 queued.event.name.escape_debug()
             );
+            let stamp = queued.event.stamp.min(install.clock.next_stamp(cx.now));
             cx.emit_event(Event::User {
                 ltime,
                 name: queued.event.name.clone(),
                 payload: queued.event.payload.clone(),
                 coalesce: queued.event.coalesce && !queued.must_drop_coalesce_flag(cx),
-                origin: install.origin(cx.now, queued.event.stamp, Some(Arc::clone(&cx.facts.name))),
+                origin: install.origin(cx.now, stamp, Some(Arc::clone(&cx.facts.name))),
             });
         }
     }

@@ -53,6 +53,14 @@ pub(in crate::serf) struct Contact {
     pub last_open_join: Option<JoinId>,
 }
 
+/// The gossip that a node has had before its first push/pull.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FirstGossip {
+    pub at: Time,
+    /// The lowest Lamport time of its events.
+    pub ltime: u64,
+}
+
 /// The thresholds that a peer gives to a new install.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Thresholds {
@@ -192,12 +200,15 @@ impl Install {
     }
 
     /// The thresholds for a first contact with this peer. Call this after [`Install::sync_time`].
-    pub fn thresholds(&self, now: Time, contact: &Contact) -> Thresholds {
+    pub fn thresholds(&self, now: Time, contact: &Contact, gossip: Option<FirstGossip>) -> Thresholds {
         let JoinRequests {
             answered,
             oldest_unanswered,
         } = contact.requests;
-        let listed_elsewhere_at = oldest_unanswered.unwrap_or(now);
+        // Members may list this node without its request, as after a restart without a snapshot.
+        let gossip = gossip.filter(|gossip| !self.has_joined() && gossip.at < answered.unwrap_or(now));
+        let gossiped_at = gossip.map_or(now, |gossip| gossip.at - CLOCK_LAG_MAX);
+        let listed_elsewhere_at = oldest_unanswered.unwrap_or(now).min(gossiped_at);
         let listed_at = answered.unwrap_or(now).min(listed_elsewhere_at);
 
         let since = contact.install.map(|peer| {
@@ -210,7 +221,9 @@ impl Install {
         });
         Thresholds {
             since,
-            floor: contact.event_clock,
+            floor: gossip.map_or(contact.event_clock, |gossip| {
+                gossip.ltime.min(contact.event_clock)
+            }),
             listed_at: Some(listed_at),
         }
     }
@@ -227,7 +240,7 @@ impl Install {
 
         if thresholds.since.is_some() {
             if is_replay {
-                self.state.since = Some(0);
+                self.state.since = Some(self.state.last_contact);
             } else if self.state.since.is_none() {
                 self.state.since = thresholds.since;
                 self.settles_from = thresholds.listed_at;
@@ -313,6 +326,9 @@ impl Install {
     /// Becomes a new install.
     pub fn forget_cluster(&mut self) {
         self.state = self.state.without_cluster();
+        if self.replays {
+            self.state.last_contact = 0;
+        }
     }
 
     /// Makes this node a founder of a prebuilt cluster.

@@ -42,6 +42,7 @@ pub use install::Startup;
 pub(super) use moves::Verdict;
 pub use order::HELD_EVENT_BYTES_MAX;
 pub(super) use push_pull::PeerState;
+pub use receive::DEFERRED_BYTES_MAX;
 pub(super) use remembered::WireRing;
 pub use remembered::{EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX};
 pub(super) use send::JoinProgress;
@@ -123,9 +124,9 @@ impl UserEvents {
         }
     }
 
-    /// Makes a new install accept the events from before its join.
-    pub fn enable_replay(&mut self) {
-        self.install.replays = true;
+    /// Sets whether a new install accepts the events from before its join.
+    pub fn set_replay(&mut self, replays: bool) {
+        self.install.replays = replays;
     }
 
     /// Treats this node as a founding member of a prebuilt cluster, so that it skips no events.

@@ -91,7 +91,7 @@ impl UserEvents {
         if let Some(peer) = &contact.install {
             self.install.sync_time(cx.now, peer);
         }
-        let thresholds = self.install.thresholds(cx.now, contact);
+        let thresholds = self.install.thresholds(cx.now, contact, self.deferred.first);
         if !self.moves.is_in_doubt || self.is_in_last_cluster(contact) {
             self.join_cluster(cx, contact, thresholds);
         } else if self.moves.stranger.is_none() {
@@ -169,8 +169,8 @@ impl UserEvents {
             self.moves.needs_sync = has_ignored_reply || !self.cache.is_empty();
             self.cache.record_withheld(cx);
         }
-        self.early
-            .move_stamps(cx, &mut self.install.clock, is_new_install);
+        let jumps = self.install.clock.take_jumps();
+        self.early.move_stamps(cx, jumps, is_new_install);
         self.receive_deferred_gossip(cx);
     }
 }

@@ -241,7 +241,8 @@ impl EventOrder {
         let previous = first.previous?;
         let can_arrive = previous.ltime >= floor.max(cache.ring_start());
         let may_wait = can_arrive && self.held_bytes <= HELD_EVENT_BYTES_MAX;
-        (may_wait && !cache.contains(previous)).then_some((previous, first.arrived_at))
+        let has_arrived = cache.contains(previous, first.event.sender.as_deref());
+        (may_wait && !has_arrived).then_some((previous, first.arrived_at))
     }
 
     /// Buffers a new event. Even one that is in order waits for the next delivery pass, which sorts the

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tracing::debug;
 
 use super::UserEvents;
+use super::install::FirstGossip;
 use super::remembered::Lookup;
 use crate::serf::broadcasts::wrap_encoded;
 use crate::serf::context::Context;
@@ -16,7 +17,7 @@ use crate::wire::previous::Previous;
 use crate::wire::{SerfMessage, UserEvent};
 
 /// The limit for the size of the deferred gossip in bytes. A push/pull brings the events that exceed it.
-const DEFERRED_BYTES_MAX: usize = 1 << 20;
+pub const DEFERRED_BYTES_MAX: usize = 1 << 20;
 
 /// The way in which an event arrives.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +32,7 @@ pub(super) enum Source {
 pub(super) struct DeferredGossip {
     messages: BTreeSet<Vec<u8>>,
     pub bytes: usize,
+    pub first: Option<FirstGossip>,
 }
 
 impl UserEvents {
@@ -38,7 +40,13 @@ impl UserEvents {
     pub fn receive(&mut self, cx: &mut Context, event: UserEvent<'_>, message: &[u8]) {
         if self.is_in_doubt() || !self.install.has_joined() {
             let deferred = &mut self.deferred;
-            if deferred.bytes < DEFERRED_BYTES_MAX && deferred.messages.insert(message.to_vec()) {
+            let first = deferred.first.get_or_insert(FirstGossip {
+                at: cx.now,
+                ltime: event.ltime,
+            });
+            first.ltime = first.ltime.min(event.ltime);
+            let fits = deferred.bytes + message.len() <= DEFERRED_BYTES_MAX;
+            if fits && deferred.messages.insert(message.to_vec()) {
                 deferred.bytes += message.len();
             }
             return;

@@ -146,7 +146,7 @@ impl UserEvents {
                 payload: &queued.event.payload,
                 coalesce: queued.event.coalesce && !is_delayed,
                 sender: "",
-                stamp: queued.event.stamp,
+                stamp: queued.event.stamp.min(self.install.clock.next_stamp(cx.now)),
             };
             let role = (!queued.event.is_handled).then(|| self.role_of_new_event(cx, members));
             self.publish(cx, event, role, is_delayed);
@@ -219,7 +219,9 @@ impl UserEvents {
     /// the gap timeout.
     fn predecessor(&self, cx: &Context) -> Option<Previous> {
         let previous = match self.sent.last() {
-            None if cx.is_repair_enabled() && !self.is_in_doubt() => self.cache.last_own_event(),
+            None if cx.is_repair_enabled() && !self.is_in_doubt() => {
+                self.cache.last_own_event(&cx.facts.name)
+            }
             last => last,
         };
         previous.filter(|previous| previous.ltime >= self.cache.ring_start())

@@ -200,6 +200,14 @@ impl SeenEvent {
         matches!(self.role, EventRole::Sent | EventRole::SentUnhandled)
     }
 
+    /// Returns true unless both senders are known, and differ.
+    pub(crate) fn may_be_from(&self, sender: Option<&str>) -> bool {
+        self.sender
+            .as_deref()
+            .zip(sender)
+            .is_none_or(|(own, other)| own == other)
+    }
+
     /// The stamp, unless it is a guess.
     pub(crate) fn senders_stamp(&self) -> Option<u64> {
         self.sender.is_some().then_some(self.stamp)

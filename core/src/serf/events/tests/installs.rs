@@ -7,7 +7,9 @@ use super::catch_up::{
 };
 use super::delivery::last_gossiped;
 use super::*;
+use crate::serf::broadcasts::user_message;
 use crate::serf::testing::millis;
+use crate::swim::delegate::JoinId;
 
 /// The `since` of [`member`].
 const SINCE: u64 = TIME - 1000;
@@ -144,13 +146,14 @@ fn waiting_stamps_move_with_the_time_and_by_a_minute_more_in_a_new_install() {
         (restarted(), 100, 5000, 5000),
         (restarted(), 100, -5000, -5000),
         (new_install(), 100, 5000, 65_000),
-        (new_install(), 10, 5000, 15_000),
+        (new_install(), 10, 5000, 15_500),
     ] {
         node.serf.queue_events_until_joined(true);
         node.serf.user_event("boot", b"", false).unwrap();
         node.now += secs(wait);
         let time = (TIME + 1000 * wait).strict_add_signed(jump);
         OLD_CLUSTER.with(|peer| peer.time = time).merge_into(&mut node);
+        node.now += millis(500);
         node.serf.send_early_events(node.now);
         node.serf.flush_queued_events(node.now, true);
         assert_eq!(
@@ -194,6 +197,43 @@ fn gossip_from_before_the_first_contact_is_judged_after_it() {
     node.expect(&["event 8 new"]);
 }
 
+/// Members gossip to a host that restarts without a snapshot, because they still list it.
+#[test]
+fn gossip_that_no_request_has_caused_dates_the_first_contact() {
+    for (answered, handled) in [(None, 2), (Some(secs(1)), 2), (Some(secs(6)), 0)] {
+        let mut node = new_install().ignoring(&["gossip"]);
+        node.now += secs(10);
+        node.receive(stamped(7, "a", TIME + 9900));
+        node.receive(stamped(8, "", 0));
+        node.now += secs(5);
+
+        let mut peer = OTHER_CLUSTER.with(|peer| peer.time = TIME + 15_000);
+        peer.latest_stamp = TIME + 14_000;
+        peer.requests.answered = answered.map(|age| node.now - age);
+        peer.merge_into(&mut node);
+        assert_eq!(node.take().len(), handled, "{answered:?}");
+    }
+}
+
+#[test]
+fn a_replay_ends_with_the_join_that_has_asked_for_it() {
+    let mut node = new_install();
+    node.serf.join(CommandId(1), Vec::new(), false);
+    node.serf.join_ended(node.now, JoinId(1), 0, Vec::new());
+    node.serf.send_early_events(node.now);
+    OTHER_CLUSTER.merge_into(&mut node);
+    assert_eq!(install(&node).since, Some(SINCE));
+}
+
+#[test]
+fn a_replay_repeats_nothing_that_a_renamed_host_has_handled() {
+    let mut persisted = PersistedState::default();
+    persisted.install.get_or_insert_default().last_contact = LAST_CONTACT;
+    let mut node = start(&persisted, |config| config.replay = true);
+    OTHER_CLUSTER.merge_into(&mut node);
+    assert_eq!(install(&node).since, Some(LAST_CONTACT));
+}
+
 #[test]
 fn equal_events_differ_by_their_origin_and_a_guess_yields_to_any() {
     // The origins of two events, whether the second is new before and after a compaction, and the stored sender.
@@ -215,6 +255,20 @@ fn equal_events_differ_by_their_origin_and_a_guess_yields_to_any() {
         let found = [&mut node, &mut compacted].map(|node| offer(node, 9, second.0, second.1)[0]);
         assert_eq!(found, is_new, "{first:?} {second:?}");
         assert_eq!(node.stored().events[0].sender.as_deref(), stored);
+    }
+}
+
+#[test]
+fn an_equal_event_of_another_sender_does_not_stand_for_the_predecessor() {
+    for (first_sender, is_handled) in [("a", true), ("", true), ("b", false)] {
+        let mut node = member();
+        offer(&mut node, 9, first_sender, TIME);
+
+        let mut message = user_message(&stamped(10, "a", TIME + 1));
+        Previous::naming(9, "new", b"").add_to(&mut message, 10, usize::MAX);
+        node.serf.user_message(node.now, &message[1..]);
+        let has_event = node.take().iter().any(|line| line.starts_with("event"));
+        assert_eq!(has_event, is_handled, "{first_sender}");
     }
 }
 

@@ -29,7 +29,12 @@ const STOPPED: Change = |run| run.startup.was_stopped = true;
 const REJOINS: Change = |run| run.rejoins = true;
 const NEVER_JOINED: Change = |run| run.stored = PersistedState::default();
 const OLD_SNAPSHOT: Change = |run| run.stored.install = None;
-const SENT_4: Change = |run| run.stored.events[3].role = EventRole::Sent;
+const SENT_4: Change = |run| {
+    run.stored.events[3].role = EventRole::Sent;
+    run.stored.events[3].sender = Some("me".into());
+};
+/// Event 4 was sent under another node name.
+const SENT_4_AS_OTHER: Change = |run| run.stored.events[3].role = EventRole::Sent;
 const UNSENT: Change = |run| {
     run.stored.early_events.push(EarlyEvent {
         number: 0,
@@ -204,7 +209,12 @@ fn after_a_key_change_a_received_event_is_passed_on_only_once_a_peer_has_it() {
 
 #[test]
 fn the_first_event_of_a_run_links_to_an_own_restored_event_only_if_peers_will_get_it() {
-    let table: [(&[Change], _); 3] = [(&[SENT_4], Some(4)), (&[], None), (&[SENT_4, NEW_SEEDS], None)];
+    let table: [(&[Change], _); 4] = [
+        (&[SENT_4], Some(4)),
+        (&[], None),
+        (&[SENT_4_AS_OTHER], None),
+        (&[SENT_4, NEW_SEEDS], None),
+    ];
     for (changes, predecessor) in table {
         let mut serf = restart_with(changes).serf;
         serf.user_event("first", b"", false).unwrap();

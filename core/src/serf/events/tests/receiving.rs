@@ -256,7 +256,7 @@ fn events_from_before_a_node_was_a_member_are_not_counted_as_missed() {
     // missed count.
     for (first_peer, gossiped, missed) in [(None, Some(9), 0), (Some(1), None, 0), (Some(1), Some(9), 8)] {
         let mut serf = node_with_window(&PersistedState::default(), 8192);
-        serf.events.enable_replay();
+        serf.events.set_replay(true);
         let meet = |serf: &mut Serf, event_ltime| {
             let state = PushPullState {
                 status_ltimes: vec![("a", 0)],
