@@ -3,19 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::net::Net;
-use crate::transport::Plaintext;
-use crate::{HostId, OldSnapshot, World};
+use crate::HostId;
 use fyrd_core::node::{CommandId, ExchangeId};
 use fyrd_core::time::Time;
-use fyrd_core::wire::{StreamDecoder, StreamMessage};
 
 /// The log of a world, in the order in which things happened.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     pub entries: Vec<Entry>,
     /// When each unanswered push/pull was dialled.
-    requests: BTreeMap<Request, Time>,
+    pub requests: BTreeMap<Request, Time>,
 }
 
 #[derive(Clone, Debug)]
@@ -52,6 +49,16 @@ pub(crate) enum Step {
     },
 }
 
+/// The program that has written a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OldSnapshot {
+    /// Serf stores members and clocks, but no events. It ignores all events below its stored clock.
+    Serf,
+    /// Fyrd 0.2.0.
+    Fyrd020,
+}
+
 /// What the operator has chosen for one start.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Settings {
@@ -73,75 +80,11 @@ pub(crate) struct Request {
 
 impl History {
     /// The start of a push/pull of this host, or of an earlier one that it still waits for.
-    fn oldest_request(&self, host: HostId, dialled_at: Time) -> Time {
+    pub fn oldest_request(&self, host: HostId, dialled_at: Time) -> Time {
         let own = self
             .requests
             .iter()
             .filter(|(request, _)| request.dialler == host);
         own.map(|(_, at)| *at).fold(dialled_at, Time::min)
-    }
-}
-
-impl World {
-    /// Starts the log that [`SinceJoin`](crate::check::SinceJoin) reads. Call this before hosts are added.
-    pub fn keep_history(&mut self) {
-        self.net.history = Some(History::default());
-    }
-
-    pub(crate) fn history(&self) -> &[Entry] {
-        let history = self.net.history.as_ref();
-        &history.expect("the world keeps a history").entries
-    }
-}
-
-impl Net {
-    pub(crate) fn note_step(&mut self, host: HostId, step: Step) {
-        if let Some(history) = &mut self.history {
-            if matches!(step, Step::Stopped) {
-                history.requests.retain(|request, _| request.dialler != host);
-            }
-            let at = self.now;
-            history.entries.push(Entry { at, host, step });
-        }
-    }
-
-    pub(crate) fn note_dial(&mut self, request: Request, plain: Option<&Plaintext>) {
-        if let Some(history) = &mut self.history
-            && plain.is_some_and(|plain| offers_state(&plain.bytes))
-        {
-            history.requests.insert(request, self.now);
-        }
-    }
-
-    /// Logs the arrival of a request at `responder`, if it is a push/pull.
-    pub(crate) fn note_request(&mut self, request: Request, responder: HostId) {
-        if let Some(history) = &self.history
-            && let Some(&dialled_at) = history.requests.get(&request)
-        {
-            let peer = request.dialler;
-            let dialled_at = history.oldest_request(responder, dialled_at);
-            self.note_step(responder, Step::PushPull { peer, dialled_at });
-        }
-    }
-
-    /// Logs the end of a request, if it is a push/pull. `responder` is `None` if there was no reply.
-    pub(crate) fn note_reply(&mut self, request: Request, responder: Option<HostId>) {
-        if let Some(history) = &mut self.history
-            && let Some(dialled_at) = history.requests.remove(&request)
-            && let Some(peer) = responder
-        {
-            let dialled_at = history.oldest_request(request.dialler, dialled_at);
-            self.note_step(request.dialler, Step::PushPull { peer, dialled_at });
-        }
-    }
-}
-
-/// Returns true for a push/pull, except an empty one, with which a node only reads a stranger's member list.
-fn offers_state(plain: &[u8]) -> bool {
-    let mut decoder = StreamDecoder::default();
-    decoder.push(plain);
-    match decoder.message() {
-        Ok(StreamMessage::PushPull(state)) => !state.nodes.is_empty() || !state.user_state.is_empty(),
-        _ => false,
     }
 }

@@ -39,9 +39,9 @@ pub use addresses::Fallback;
 pub use config::WorldConfig;
 pub use disk::Disk;
 pub use event::Power;
+pub use history::OldSnapshot;
 #[cfg(feature = "campaign")]
 pub use host::fault;
-pub use host::install::OldSnapshot;
 pub use net::{Net, Tapped};
 pub use transport::Counters;
 

@@ -8,7 +8,9 @@ use crate::HostId;
 use fyrd_core::bounds::{MAX_ADDRESS_DISPUTES, MAX_RELAYS};
 use fyrd_core::node::{HELD_OUTPUT, Node, UNROUTED_MAX};
 use fyrd_core::repeats::REPEATS_MAX;
-use fyrd_core::serf::{CACHED_ANSWER_BYTES_MAX, EVENT_RING_BYTES_MAX, MAX_OWN_QUERIES, MAX_RECENT_INTENTS};
+use fyrd_core::serf::{
+    CACHED_ANSWER_BYTES_MAX, DEFERRED_BYTES_MAX, EVENT_RING_BYTES_MAX, MAX_OWN_QUERIES, MAX_RECENT_INTENTS,
+};
 
 /// Promises that every table and queue of a node stays within its bound. In a calm network, tables for short
 /// tasks must also be empty from time to time.
@@ -71,6 +73,7 @@ fn bound(table: &str, node: &Node, view: &WorldView<'_>) -> usize {
         "troubles" | "conflicts" => REPEATS_MAX,
         "recent intents" => MAX_RECENT_INTENTS.min(names),
         "bytes of remembered events" | "bytes of held events" => EVENT_RING_BYTES_MAX,
+        "bytes of deferred gossip" => DEFERRED_BYTES_MAX,
         "remembered events" | "hashes of events" => serf.event_buffer * names,
         "remembered queries" => serf.query_buffer * names,
         "bytes of cached answers" => CACHED_ANSWER_BYTES_MAX,

@@ -1,6 +1,7 @@
 //! Checks that each user event reaches every connected node exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::lasting::ConditionTimer;
 use super::{Checker, WorldView};
@@ -11,6 +12,12 @@ use fyrd_core::time::Time;
 
 /// The number of recent Lamport times whose events members offer in a push/pull.
 pub(super) const RETAINED_LTIMES: u64 = 512;
+
+/// For this long after its first join, a host takes a jump of the cluster time for a correction of its first peer's.
+const SETTLING_TIME: Duration = Duration::from_secs(300);
+
+/// This exemption applies only once an event is overdue, because its condition holds for many that do arrive.
+const MISDATED: &str = "missed: a wrong clock moved the cluster time just after the host's join";
 
 /// Promises that every event reaches every connected node exactly once.
 ///
@@ -166,6 +173,15 @@ impl ExactlyOnce {
         receiver.joined = receiver.joined.or_else(|| joined(view, id));
     }
 
+    /// Returns true if a jump of the cluster time may have dated the host's join after the event.
+    fn may_be_misdated(&self, view: &WorldView<'_>, number: usize, id: HostId) -> bool {
+        let world = view.world;
+        let has_jump = world.hosts().any(|id| !world.host(id).clock_ahead.is_zero());
+        let event = &self.events[number];
+        let joined = self.hosts[&id].joined;
+        has_jump && event.sender != id && joined.is_some_and(|at| event.at < at + SETTLING_TIME)
+    }
+
     /// The documented reason why a host may miss an event.
     fn exemption(&self, view: &WorldView<'_>, number: usize, id: HostId) -> Option<&'static str> {
         let event = &self.events[number];
@@ -180,7 +196,9 @@ impl ExactlyOnce {
             .any(|id| world.host(id).config.profile.behaves_as_serf());
         let is_delivered = |number: &usize| self.hosts[&id].delivered.contains_key(number);
 
-        if event.sender != id && !view.active_hosts().any(|id| offers(&self.hosts[&id])) {
+        let is_own = event.sender == id && event.at >= view.host_state(id).born;
+
+        if !is_own && !view.active_hosts().any(|id| offers(&self.hosts[&id])) {
             Some("missed: no running host offers it")
         } else if has_serf && self.numbers[&event.key].iter().any(is_delivered) {
             Some("merged: Serf cannot tell equal events apart")
@@ -214,7 +232,7 @@ impl Checker for ExactlyOnce {
             for (number, event) in self.events.iter().enumerate() {
                 let is_delivered = delivered.next_if_eq(&&number).is_some();
                 let is_own = event.sender == id && event.at >= view.host_state(id).born;
-                if joined >= event.at && !is_own {
+                if (joined >= event.at && !is_own) || self.excused.contains(&(number, id, MISDATED)) {
                     continue;
                 }
                 if !is_delivered {
@@ -233,6 +251,11 @@ impl Checker for ExactlyOnce {
         // After a partition the lists of members heal first. Only then can the other side send its events.
         let bound = view.timeouts.recover + view.timeouts.spread;
         for (number, host) in self.missing.take_overdue(view.now, bound) {
+            if self.may_be_misdated(view, number, host) {
+                self.excused.insert((number, host, MISDATED));
+                view.count_exemption(MISDATED);
+                continue;
+            }
             let Sent {
                 key: (ltime, name, _),
                 at,

@@ -1,7 +1,6 @@
 //! Checks that each host delivers the user events of one sender in order (docs/internals/user-events.md#the-order-of-events).
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::events::RETAINED_LTIMES;
@@ -12,7 +11,6 @@ use fyrd_core::node::Node;
 use fyrd_core::node::memory::SeenEvent;
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
-use fyrd_core::wire::previous::Previous;
 
 /// An upper bound for the bytes of a gossip packet beside an event's name and payload.
 const PACKET_OVERHEAD: usize = 100;
@@ -189,8 +187,6 @@ impl InOrder {
             let keys = sender.sent.events.iter().map(|event| &event.key);
             keys.filter(|key| late.ltime < key.0 && key.0 <= overtaker.ltime)
         };
-        let keys = sender.sent.events.iter().map(|event| &event.key);
-        let mut predecessors = keys.filter(|key| (late.ltime..overtaker.ltime).contains(&key.0));
         let mut starts = world.hosts().flat_map(|id| &world.host(id).sent.starts);
         let room = sender.config.profile.udp_buffer_size - PACKET_OVERHEAD;
 
@@ -198,10 +194,6 @@ impl InOrder {
             Some(reason)
         } else if chain().any(|(_, name, payload)| name.len() + payload.len() > room) {
             Some("late: too large to name its predecessor")
-        } else if chain().any(|key| self.origins[key].len() > 1) {
-            Some("late: merged with another sender's event")
-        } else if predecessors.any(|key| self.has_hash_collision(key)) {
-            Some("late: another event has the predecessor's hash")
         } else if starts.any(|start| self.restores_unlinked_successor(start, late, overtaker)) {
             Some("late: a successor was restored without its predecessor")
         } else if world
@@ -234,31 +226,9 @@ impl InOrder {
                 return None;
             }
             let mut restored = start.restored.iter();
-            if !restored.any(|event| event.ltime == late.ltime && self.is_from(sender, event)) {
-                Some("late: the sender restarted without the event")
-            } else if !self.is_chained(start, sender, late.ltime..=overtaker.ltime) {
-                Some("late: the sender restored another host's later event")
-            } else {
-                None
-            }
+            let is_restored = restored.any(|event| event.ltime == late.ltime && self.is_from(sender, event));
+            (!is_restored).then_some("late: the sender restarted without the event")
         })
-    }
-
-    /// Returns true if the chain of restored events has exactly the sender's events at these Lamport times. A
-    /// receiver that already has another host's event does not follow the chain beyond it.
-    fn is_chained(&self, start: &Start, sender: HostId, ltimes: RangeInclusive<u64>) -> bool {
-        let mut restored = start
-            .restored
-            .iter()
-            .filter(|event| ltimes.contains(&event.ltime));
-        restored.all(|event| (event.place == 0) == self.is_from(sender, event))
-    }
-
-    /// Returns true if a reference to this event also fits a different one.
-    fn has_hash_collision(&self, key: &Key) -> bool {
-        let reference = |(ltime, name, payload): &Key| Previous::naming(*ltime, name, payload);
-        let mut others = self.origins.keys().filter(|other| *other != key);
-        others.any(|other| reference(other) == reference(key))
     }
 
     fn is_from(&self, sender: HostId, event: &SeenEvent) -> bool {
@@ -267,7 +237,7 @@ impl InOrder {
         origins.any(|origin| origin.sender == sender)
     }
 
-    /// Returns true if this start has restored a later event of the sender, whose links do not lead back to `late`.
+    /// Returns true if this start has restored a later event of the sender, but not `late`.
     /// Even a host that has stored `late` does not restore it below its event floor.
     fn restores_unlinked_successor(&self, start: &Start, late: &Delivery, overtaker: &Delivery) -> bool {
         if start.at > overtaker.at {
@@ -283,7 +253,7 @@ impl InOrder {
         let has_late = ltimes.clone().any(|ltime| ltime == late.ltime);
 
         let mut successors = ltimes.filter(|&ltime| late.ltime < ltime && ltime <= overtaker.ltime);
-        successors.any(|ltime| !has_late || !self.is_chained(start, sender, late.ltime..=ltime))
+        !has_late && successors.next().is_some()
     }
 
     fn origins_from(&self, ltime: u64) -> impl Iterator<Item = &Origin> {
@@ -445,16 +415,10 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_whose_link_another_hosts_event_has_replaced_is_an_excuse() {
-        assert!(is_excused(&[(SENDER, 5), (OTHER, 6), (SENDER, 7)], |_| {}));
-        assert!(is_excused(&[(OTHER, 5), (SENDER, 5), (SENDER, 7)], |_| {}));
-        assert!(is_excused(&[(SENDER, 5), (OTHER, 7), (SENDER, 7)], |_| {}));
-    }
-
-    #[test]
     fn an_intact_chain_is_no_excuse() {
         assert!(!is_excused(&[(SENDER, 5), (OTHER, 5), (SENDER, 7)], |_| {}));
         assert!(!is_excused(&[(SENDER, 5), (SENDER, 6), (OTHER, 7)], |_| {}));
+        assert!(!is_excused(&[(SENDER, 5), (OTHER, 6), (SENDER, 7)], |_| {}));
     }
 
     #[test]

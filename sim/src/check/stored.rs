@@ -2,11 +2,13 @@
 //! handled.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Checker, WorldView};
 use crate::Power;
 use crate::disk::Disk;
+use crate::host::sent::Key;
 use crate::{HostId, Tapped};
 use fyrd_core::node::memory::Marks;
 use fyrd_core::serf::Event;
@@ -176,7 +178,8 @@ pub struct HandledOnce {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum MessageId {
-    Event(u64, String, Vec<u8>),
+    /// With the sender, because equal events of two hosts are two events.
+    Event(Key, Option<Arc<str>>),
     Query(u64, u32),
 }
 
@@ -195,8 +198,12 @@ impl Checker for HandledOnce {
             for (index, (_, event)) in host.events.iter().enumerate().skip(events_read) {
                 let what = match &**event {
                     Event::User {
-                        ltime, name, payload, ..
-                    } => MessageId::Event(*ltime, name.clone(), payload.clone()),
+                        ltime,
+                        name,
+                        payload,
+                        origin,
+                        ..
+                    } => MessageId::Event((*ltime, name.clone(), payload.clone()), origin.sender.clone()),
                     Event::Query { ltime, id, .. } => MessageId::Query(*ltime, *id),
                     Event::Member { .. } | Event::Isolation { .. } => continue,
                 };
@@ -205,7 +212,7 @@ impl Checker for HandledOnce {
                 if before.is_some_and(|before| !host.has_forgotten(before)) {
                     let name = host.name();
                     report.push(match what {
-                        MessageId::Event(ltime, event, _) => {
+                        MessageId::Event((ltime, event, _), _) => {
                             format!("{name} handled event '{event}' ({ltime}) again")
                         }
                         MessageId::Query(ltime, query) => {

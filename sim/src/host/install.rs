@@ -5,19 +5,9 @@ use rand::RngExt;
 use super::Host;
 use crate::event::Power;
 #[cfg(feature = "campaign")]
-use crate::history::Step;
+use crate::history::{OldSnapshot, Step};
 use crate::{HostId, World};
 use fyrd_core::wire::InstallId;
-
-/// The program that has written a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OldSnapshot {
-    /// Serf stores members and clocks, but no events. It ignores all events below its stored clock.
-    Serf,
-    /// Fyrd 0.2.0.
-    Fyrd020,
-}
 
 impl World {
     /// Gives a host that is down an empty disk. It keeps its name, its address and its configured keys.

@@ -53,6 +53,20 @@ fn a_worker_whose_seed_is_behind_runs_no_event_from_before_its_join() {
     assert_handles(&worker, &["end"]);
 }
 
+/// Members gossip to it before it has had a push/pull, because it has no seed to dial.
+#[test]
+fn a_reinstalled_seed_that_is_still_listed_handles_the_events_since_its_start() {
+    let mut seed = plain("seed").start();
+    let sender = plain("sender").join(&seed).start();
+    wait_all_alive(&[&seed, &sender]);
+    stop(&mut seed, "KILL");
+
+    reinstall(&mut seed);
+    send(&sender, "v1");
+    send(&sender, "v2");
+    assert_handles(&seed, &["v1", "v2"]);
+}
+
 #[test]
 fn a_host_that_was_off_catches_up_although_all_servers_were_replaced() {
     let (mut seed, mut host) = seed_and_stopped_host();

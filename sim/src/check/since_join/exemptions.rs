@@ -31,8 +31,12 @@ pub(super) fn for_old_event(ledger: &Ledger, case: Case) -> Option<&'static str>
     let is_foreign = ledger.events[case.event].cluster != install.cluster;
     let join = install.join.as_ref()?;
     let was_peer_behind = !join.known_to_peer.contains(&Fact::Event(case.event));
+    let sender = &ledger.installs[ledger.events[case.event].sender];
+    let has_carried_event = |other: &Install| other.has_undone_move && other.disk == sender.disk;
 
-    if ledger.have_moved_together && (is_foreign || install.has_moved) {
+    if install.has_undone_move || (is_foreign && ledger.installs.iter().any(has_carried_event)) {
+        Some("old: a host was moved back before its join had ended")
+    } else if ledger.have_moved_together && (is_foreign || install.has_moved) {
         Some("old: hosts that moved together have merged their clusters")
     } else if is_foreign || !was_peer_behind {
         None

@@ -15,6 +15,9 @@ const BOOT_ALLOWANCE: Duration = Duration::from_secs(60);
 /// A host has sent its waiting events this long after its first contact.
 const SENDING_DELAY_MAX: Duration = Duration::from_secs(2);
 
+/// A join has ended this long after its first answer, even if another seed is down.
+const JOIN_DURATION_MAX: Duration = Duration::from_secs(40);
+
 /// The greatest error of a wall clock that counts as right.
 const CLOCK_SKEW_MAX_MS: i64 = 1000;
 
@@ -46,6 +49,8 @@ pub(super) struct Install {
     pub join: Option<Join>,
     /// True if the install's disk has been a member of another cluster.
     pub has_moved: bool,
+    /// True if its move came so soon after another that the host had not yet concluded that one.
+    pub has_undone_move: bool,
     /// True if the install has run Serf, has first joined through it, or has got the snapshot of an old version.
     pub has_run_old_version: bool,
     /// What it knew at its join, or at the end of its last run as Serf. Serf's Lamport clock is past these events.
@@ -54,6 +59,8 @@ pub(super) struct Install {
     pub estranged_at: Option<Time>,
     /// What it has delivered, or may have learned of through a chain of push/pulls.
     known: BTreeSet<Fact>,
+    /// What it knew when it answered each new install. It may learn more while its reply is under way.
+    known_at_reply: BTreeMap<usize, BTreeSet<Fact>>,
     /// The events that it can pass on.
     held: BTreeSet<usize>,
     /// Its own events that wait for a contact.
@@ -65,6 +72,8 @@ pub(super) struct Install {
     /// True from a leave, a change of seeds or a manual join, until the next contact.
     is_in_doubt: bool,
     first_contact_in_run: Option<Time>,
+    /// Since when members may have gossiped to it in this run.
+    listed_at: Option<Time>,
     /// When it last stopped after a run with a contact.
     last_contact: Time,
 }
@@ -73,7 +82,8 @@ pub(super) struct Install {
 #[derive(Debug)]
 pub(super) struct Join {
     pub at: Time,
-    /// The earliest time that the host may take for its join. It cannot tell when a request has reached its target.
+    /// The earliest time that the host may take for its join. It cannot tell when a request has reached its target,
+    /// and gossip may reach it earlier.
     pub earliest: Time,
     pub known_to_peer: BTreeSet<Fact>,
 }
@@ -128,7 +138,7 @@ impl Ledger {
         let cluster = install.cluster;
 
         match step {
-            Step::Started(settings) => self.start(number, *settings),
+            Step::Started(settings) => self.start(number, *at, *settings),
             Step::Stopped => self.stop(number, *at),
             Step::NewDisk => self.add_install(*host, None, cluster),
             Step::Renamed => self.add_install(*host, Some(disk), cluster),
@@ -171,16 +181,19 @@ impl Ledger {
             is_running: false,
             join: None,
             has_moved: false,
+            has_undone_move: false,
             has_run_old_version: false,
             known_at_floor: BTreeSet::new(),
             estranged_at: None,
             known: BTreeSet::new(),
+            known_at_reply: BTreeMap::new(),
             held: BTreeSet::new(),
             waiting: Vec::new(),
             origins: BTreeSet::new(),
             seeds_hash: 0,
             is_in_doubt: false,
             first_contact_in_run: None,
+            listed_at: None,
             last_contact: Time::ZERO,
         });
     }
@@ -188,12 +201,22 @@ impl Ledger {
     fn move_install(&mut self, number: usize, cluster: usize) {
         let old = &self.installs[number];
         let has_moved = old.has_moved || old.join.is_some();
+        let is_brief = |join: &Join| old.last_contact < join.at + JOIN_DURATION_MAX;
+        let has_undone_move = old.has_moved && old.join.as_ref().is_some_and(is_brief);
+
         self.add_install(old.host, Some(old.disk), cluster);
-        self.installs.last_mut().expect("the new install").has_moved = has_moved;
+        let new = self.installs.last_mut().expect("the new install");
+        new.has_moved = has_moved;
+        new.has_undone_move = has_undone_move;
     }
 
-    fn start(&mut self, number: usize, settings: Settings) {
+    fn start(&mut self, number: usize, at: Time, settings: Settings) {
+        let host = self.installs[number].host;
+        let was_member = |install: &Install| install.host == host && install.listed_at.is_some();
+        let is_listed = self.installs.iter().any(was_member);
+
         let install = &mut self.installs[number];
+        install.listed_at = is_listed.then_some(at);
         install.settings = settings;
         install.is_running = true;
         install.is_in_doubt = settings.has_left || settings.seeds_hash != install.seeds_hash;
@@ -275,9 +298,9 @@ impl Ledger {
     }
 
     /// Takes one half of a push/pull: the install `number` gets the state of `peer`.
-    fn meet(&mut self, number: usize, peer: usize, at: Time, dialled_at: Time) {
+    fn meet(&mut self, number: usize, peer_number: usize, at: Time, dialled_at: Time) {
         // A seed dials its own address too.
-        let Ok([install, peer]) = self.installs.get_disjoint_mut([number, peer]) else {
+        let Ok([install, peer]) = self.installs.get_disjoint_mut([number, peer_number]) else {
             return;
         };
         if install.cluster != peer.cluster {
@@ -286,27 +309,23 @@ impl Ledger {
 
         self.have_moved_together |= install.is_moving() && peer.is_moving();
         let is_new = install.join.is_none();
+        peer.listed_at.get_or_insert(at);
+        if peer.join.is_none() {
+            install.known_at_reply.insert(peer_number, install.known.clone());
+        }
         install.merge_origins(peer, at);
         install.known.extend(&peer.known);
         if is_new {
             install.known.insert(Fact::Join(number));
             install.known_at_floor = &install.known | &peer.known_with_waiting();
             install.has_run_old_version |= peer.settings.is_serf;
-
-            // Gossip may have reached the peer after it had written its reply.
-            let is_after_request = |fact: &Fact| match fact {
-                Fact::Event(event) => {
-                    let delivery = self.deliveries.get(&(peer.disk, *event));
-                    delivery.is_some_and(|delivery| delivery.at > dialled_at)
-                }
-                Fact::Join(_) => false,
-            };
-            let mut known_to_peer = peer.known.clone();
-            known_to_peer.retain(|fact| !is_after_request(fact));
+            let known_to_peer = peer.known_at_reply.remove(&number);
             install.join = Some(Join {
                 at,
-                earliest: dialled_at,
-                known_to_peer,
+                earliest: install
+                    .listed_at
+                    .map_or(dialled_at, |listed| listed.min(dialled_at)),
+                known_to_peer: known_to_peer.unwrap_or_else(|| peer.known.clone()),
             });
         }
 

@@ -574,16 +574,15 @@ fn a_host_returns_to_its_address_within_a_minute_after_several_outages() {
     }
 }
 
-/// A reference to a predecessor has 16 bits of its hash, so a receiver can mistake another event for it.
+/// A reference to a predecessor has only 16 bits of its hash, so the receiver also compares the senders.
 #[test]
-fn an_event_is_overtaken_only_if_a_concurrent_one_has_its_hash() {
+fn an_event_is_not_overtaken_because_a_concurrent_one_has_its_hash() {
     let deploy = |payload: &str| user_event("deploy", payload);
     let reference = |payload: &str| Previous::naming(1, "deploy", payload.as_bytes());
     let mut payloads = (0..u32::MAX).map(|number| number.to_string());
     let colliding = payloads.find(|payload| reference(payload) == reference("v1"));
-    let collision = "late: another event has the predecessor's hash";
 
-    for (concurrent, excuses) in [(colliding.unwrap(), &[collision][..]), ("other".to_owned(), &[])] {
+    for concurrent in [colliding.unwrap(), "v1".to_owned()] {
         let (mut world, hosts) = cluster(WorldConfig::new(1), 2);
         let mut watch = Watch::with(vec![Box::new(InOrder::default())]);
         world.net.links.partition(&hosts[..1], &hosts[1..]);
@@ -597,7 +596,7 @@ fn an_event_is_overtaken_only_if_a_concurrent_one_has_its_hash() {
 
         assert_eq!(world.host(hosts[1]).user_events().len(), 3);
         assert_eq!(watch.findings(), []);
-        assert_eq!(Vec::from_iter(watch.exemptions().keys().copied()), excuses);
+        assert!(watch.exemptions().is_empty());
     }
 }
 
