@@ -291,6 +291,7 @@ fn a_cloned_snapshot_becomes_a_new_install_that_keeps_only_the_times() {
             recorded_at: NOW,
             // The stamp of the stored event is later than the last contact.
             last_contact: 1000,
+            floor: marks(8).event,
             ..InstallRecord::default()
         };
         for is_foreign in [true, false] {

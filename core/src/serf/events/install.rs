@@ -234,7 +234,9 @@ impl Install {
         let now = self.clock.read(cx.now);
         let is_replay = self.replays && !self.has_joined();
         if !self.has_joined() {
-            self.state.floor = if is_replay { 0 } else { thresholds.floor };
+            if !is_replay {
+                self.state.floor = self.state.floor.max(thresholds.floor);
+            }
             self.state.trusts_floor = thresholds.since.is_none();
         }
 

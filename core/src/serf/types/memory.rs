@@ -53,6 +53,7 @@ impl PersistedState {
         self.install = self.install.map(InstallRecord::without_cluster);
         if let Some(install) = &mut self.install {
             // A first contact is never dated before the last one, so no event runs twice on this disk.
+            install.floor = self.marks.event;
             let stamps = self.events.iter().filter_map(SeenEvent::senders_stamp);
             install.last_contact = stamps.fold(install.last_contact, u64::max);
         }
