@@ -240,7 +240,9 @@ impl Walk {
             for other in self.members(machine.cluster) {
                 let name = self.world.host(other).name();
                 let status = host.status_of(name);
-                if status != Some(MemberStatus::Alive) {
+                // A reinstalled Serf member does not refute the leave of its predecessor.
+                let has_stale_leave = status == Some(MemberStatus::Leaving) && self.is_serf(other);
+                if status != Some(MemberStatus::Alive) && !has_stale_leave {
                     return Some(format!("apart: {} lists {name} as {status:?}", host.name()));
                 }
             }

@@ -14,7 +14,7 @@ use fyrd_core::time::Time;
 pub(super) const RETAINED_LTIMES: u64 = 512;
 
 /// For this long after its first join, a host takes a jump of the cluster time for a correction of its first peer's.
-const SETTLING_TIME: Duration = Duration::from_secs(300);
+pub(super) const SETTLING_TIME: Duration = Duration::from_secs(300);
 
 /// This exemption applies only once an event is overdue, because its condition holds for many that do arrive.
 const MISDATED: &str = "missed: a wrong clock moved the cluster time just after the host's join";

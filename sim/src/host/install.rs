@@ -59,7 +59,13 @@ impl World {
             OldSnapshot::Fyrd020 => host.store.convert_to_fyrd_020(),
         }
         #[cfg(feature = "campaign")]
-        self.net.note_step(id, Step::SnapshotConverted(kind));
+        {
+            // Without members, nothing in Serf's snapshot shows that the host has joined.
+            if kind == OldSnapshot::Serf && host.store.persisted_state().members.is_empty() {
+                self.net.note_step(id, Step::NewDisk);
+            }
+            self.net.note_step(id, Step::SnapshotConverted(kind));
+        }
     }
 
     fn renew_install_id(&mut self, id: HostId) {

@@ -2,6 +2,7 @@
 
 use super::Case;
 use super::ledger::{Fact, Install, Ledger};
+use crate::check::events::SETTLING_TIME;
 
 /// The reason, if any, why a host may lack an event that was sent after its join.
 pub(super) fn for_missed_event(ledger: &Ledger, case: Case) -> Option<&'static str> {
@@ -9,6 +10,10 @@ pub(super) fn for_missed_event(ledger: &Ledger, case: Case) -> Option<&'static s
     let event = &ledger.events[case.event];
     let is_estranged = |install: &Install| install.estranged_at.is_some_and(|at| event.accepted < at);
     let has_missed_join = !event.known_to_sender.contains(&Fact::Join(case.install));
+    let is_settling = install
+        .join
+        .as_ref()
+        .is_some_and(|join| event.accepted < join.at + SETTLING_TIME);
 
     if ledger.holders(case.event).next().is_none() {
         Some("missed: no disk that is older than the event still has it")
@@ -16,7 +21,7 @@ pub(super) fn for_missed_event(ledger: &Ledger, case: Case) -> Option<&'static s
         Some("missed: a host in doubt met a part of its cluster with another origin")
     } else if event.sender == case.install {
         None
-    } else if ledger.has_had_wrong_clock && (event.is_before_contact || has_missed_join) {
+    } else if ledger.has_had_wrong_clock && (event.is_before_contact || has_missed_join || is_settling) {
         Some("missed: a wrong clock, and a sender that was out of contact")
     } else if may_lack_stamp(ledger, case) && may_be_below_floor(ledger, case) {
         Some("missed: an old version had only the Lamport time of a sender that was behind")
@@ -31,18 +36,20 @@ pub(super) fn for_old_event(ledger: &Ledger, case: Case) -> Option<&'static str>
     let is_foreign = ledger.events[case.event].cluster != install.cluster;
     let join = install.join.as_ref()?;
     let was_peer_behind = !join.known_to_peer.contains(&Fact::Event(case.event));
-    let sender = &ledger.installs[ledger.events[case.event].sender];
+    let event = &ledger.events[case.event];
+    let may_be_misdated = event.is_before_contact || event.accepted < join.peer_joined_at;
+    let sender = &ledger.installs[event.sender];
     let has_carried_event = |other: &Install| other.has_undone_move && other.disk == sender.disk;
 
     if install.has_undone_move || (is_foreign && ledger.installs.iter().any(has_carried_event)) {
         Some("old: a host was moved back before its join had ended")
     } else if ledger.have_moved_together && (is_foreign || install.has_moved) {
         Some("old: hosts that moved together have merged their clusters")
-    } else if is_foreign || !was_peer_behind {
+    } else if is_foreign {
         None
-    } else if ledger.has_had_wrong_clock {
+    } else if ledger.has_had_wrong_clock && (was_peer_behind || may_be_misdated) {
         Some("old: a wrong clock, and a sender that was out of contact")
-    } else if ledger.has_had_old_version {
+    } else if ledger.has_had_old_version && was_peer_behind {
         Some("old: beside an old version, the first peer did not know the event")
     } else {
         None
@@ -63,5 +70,5 @@ fn may_be_below_floor(ledger: &Ledger, case: Case) -> bool {
     let event = &ledger.events[case.event];
     let known_at_floor = &ledger.installs[case.install].known_at_floor;
     let mut unknown = known_at_floor.difference(&event.known_to_sender);
-    unknown.any(|fact| matches!(fact, Fact::Event(_)))
+    event.is_before_contact || unknown.any(|fact| matches!(fact, Fact::Event(_)))
 }

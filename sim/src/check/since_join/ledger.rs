@@ -31,7 +31,7 @@ pub(super) struct Ledger {
     pub has_had_wrong_clock: bool,
     /// True once a host has run Serf, or has got the snapshot of an old version.
     pub has_had_old_version: bool,
-    /// True once a host that has moved has had its first contact with another that was still moving.
+    /// True once a host that has moved has met another, before either had concluded its move.
     pub have_moved_together: bool,
     /// The last delivery of each event from each disk, by their numbers.
     deliveries: BTreeMap<(usize, usize), Handled>,
@@ -86,6 +86,7 @@ pub(super) struct Join {
     /// and gossip may reach it earlier.
     pub earliest: Time,
     pub known_to_peer: BTreeSet<Fact>,
+    pub peer_joined_at: Time,
 }
 
 #[derive(Debug)]
@@ -272,6 +273,7 @@ impl Ledger {
         // A founder's first event counts as a contact.
         if install.origins.is_empty() {
             install.origins.insert(at);
+            install.last_contact = at;
             install.seeds_hash = install.settings.seeds_hash;
             install.is_in_doubt = false;
         }
@@ -307,7 +309,7 @@ impl Ledger {
             return;
         }
 
-        self.have_moved_together |= install.is_moving() && peer.is_moving();
+        self.have_moved_together |= install.is_moving(at) && peer.is_moving(at);
         let is_new = install.join.is_none();
         peer.listed_at.get_or_insert(at);
         if peer.join.is_none() {
@@ -317,7 +319,7 @@ impl Ledger {
         install.known.extend(&peer.known);
         if is_new {
             install.known.insert(Fact::Join(number));
-            install.known_at_floor = &install.known | &peer.known_with_waiting();
+            install.known_at_floor = &install.known_with_waiting() | &peer.known_with_waiting();
             install.has_run_old_version |= peer.settings.is_serf;
             let known_to_peer = peer.known_at_reply.remove(&number);
             install.join = Some(Join {
@@ -325,6 +327,7 @@ impl Ledger {
                 earliest: install
                     .listed_at
                     .map_or(dialled_at, |listed| listed.min(dialled_at)),
+                peer_joined_at: peer.join.as_ref().map_or(at, |join| join.at),
                 known_to_peer: known_to_peer.unwrap_or_else(|| peer.known.clone()),
             });
         }
@@ -354,8 +357,14 @@ impl Install {
         self.known.iter().copied().chain(waiting).collect()
     }
 
-    fn is_moving(&self) -> bool {
-        self.has_moved && self.join.is_none()
+    /// Returns true until the first join of a moved host may have ended. A stop during that join prolongs it.
+    fn is_moving(&self, at: Time) -> bool {
+        let is_joining = |join: &Join| {
+            let is_first_run = self.last_contact < join.at;
+            let end = if is_first_run { at } else { self.last_contact };
+            end < join.at + JOIN_DURATION_MAX
+        };
+        self.has_moved && self.join.as_ref().is_none_or(is_joining)
     }
 
     /// Follows which hosts can know that they are in one cluster, and ends a doubt.
@@ -371,7 +380,10 @@ impl Install {
             {
                 self.estranged_at = Some(at);
             }
-            self.origins.clear();
+            // A peer that is in doubt too has no origin to offer.
+            if !peer.is_in_doubt {
+                self.origins.clear();
+            }
         }
 
         if !peer.is_in_doubt {

@@ -22,7 +22,7 @@ const FIXED_SEEDS: Range<u64> = 0..150;
 
 /// The minimum number of deliveries that the checker must verify in the fixed seeds of each family. This is about half
 /// of the actual number.
-const MIN_JUDGED: u64 = 600;
+const MIN_JUDGED: u64 = 500;
 
 /// The greatest number of cases that each exemption may excuse in the fixed seeds of a family. No other family may need
 /// it.
@@ -31,13 +31,14 @@ const CEILINGS: &[(Family, &str, u64)] = &[
     (Family::Admin, NO_HOLDER, 130),
     (Family::Admin, "missed: a host in doubt", 20),
     (Family::Moves, NO_HOLDER, 130),
-    (Family::Moves, "old: hosts that moved together", 30),
+    (Family::Moves, "old: a host was moved back", 20),
+    (Family::Moves, "old: hosts that moved together", 50),
     (Family::Clocks, NO_HOLDER, 130),
-    (Family::Clocks, "missed: a wrong clock", 80),
-    (Family::Clocks, "old: a wrong clock", 100),
+    (Family::Clocks, "missed: a wrong clock", 30),
+    (Family::Clocks, "old: a wrong clock", 30),
     (Family::OldVersions, NO_HOLDER, 130),
-    (Family::OldVersions, "missed: an old version", 80),
-    (Family::OldVersions, "old: beside an old version", 80),
+    (Family::OldVersions, "missed: an old version", 70),
+    (Family::OldVersions, "old: beside an old version", 70),
 ];
 
 const NO_HOLDER: &str = "missed: no disk";
