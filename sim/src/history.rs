@@ -1,7 +1,7 @@
 //! A log of what the operator has done, which hosts have had a push/pull, and which events they have delivered. It has
 //! only facts that can be seen from outside a node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::HostId;
 use fyrd_core::node::{CommandId, ExchangeId};
@@ -13,6 +13,8 @@ pub(crate) struct History {
     pub entries: Vec<Entry>,
     /// When each unanswered push/pull was dialled.
     pub requests: BTreeMap<Request, Time>,
+    /// The requests of hosts that have stopped since. They can still arrive.
+    pub orphans: BTreeSet<Request>,
 }
 
 #[derive(Clone, Debug)]
@@ -79,6 +81,12 @@ pub(crate) struct Request {
 }
 
 impl History {
+    /// When a push/pull was dialled; `None` for another kind of request.
+    pub fn dialled_at(&self, request: Request, now: Time) -> Option<Time> {
+        let dialled_at = self.requests.get(&request).copied();
+        dialled_at.or(self.orphans.contains(&request).then_some(now))
+    }
+
     /// The start of a push/pull of this host, or of an earlier one that it still waits for.
     pub fn oldest_request(&self, host: HostId, dialled_at: Time) -> Time {
         let own = self

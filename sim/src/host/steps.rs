@@ -66,7 +66,10 @@ impl Net {
     pub(crate) fn note_step(&mut self, host: HostId, step: Step) {
         if let Some(history) = &mut self.history {
             if matches!(step, Step::Stopped) {
-                history.requests.retain(|request, _| request.dialler != host);
+                let own = history
+                    .requests
+                    .extract_if(.., |request, _| request.dialler == host);
+                history.orphans.extend(own.map(|(request, _)| request));
             }
             let at = self.now;
             history.entries.push(Entry { at, host, step });
@@ -84,7 +87,7 @@ impl Net {
     /// Logs the arrival of a request at `responder`, if it is a push/pull.
     pub(crate) fn note_request(&mut self, request: Request, responder: HostId) {
         if let Some(history) = &self.history
-            && let Some(&dialled_at) = history.requests.get(&request)
+            && let Some(dialled_at) = history.dialled_at(request, self.now)
         {
             let peer = request.dialler;
             let dialled_at = history.oldest_request(responder, dialled_at);

@@ -220,7 +220,9 @@ impl Ledger {
         install.listed_at = is_listed.then_some(at);
         install.settings = settings;
         install.is_running = true;
-        install.is_in_doubt = settings.has_left || settings.seeds_hash != install.seeds_hash;
+        // A founder may have stored the seeds of any run in which it has sent an event.
+        let was_in_doubt = install.is_in_doubt && install.join.is_none();
+        install.is_in_doubt = was_in_doubt || settings.has_left || settings.seeds_hash != install.seeds_hash;
         install.has_run_old_version |= settings.is_serf;
         self.has_had_old_version |= settings.is_serf;
         self.has_had_wrong_clock |= settings.wall_clock_error_ms.abs() > CLOCK_SKEW_MAX_MS;
@@ -258,7 +260,11 @@ impl Ledger {
             sender,
             cluster: install.cluster,
             accepted: at,
-            latest: at,
+            latest: if install.is_moving(at) {
+                at + BOOT_ALLOWANCE
+            } else {
+                at
+            },
             is_before_contact: install.first_contact_in_run.is_none(),
             known_to_sender: install.known.clone(),
         });
@@ -386,7 +392,8 @@ impl Install {
             }
         }
 
-        if !peer.is_in_doubt {
+        // The origin of a host without a join may stand for an event that still waits.
+        if !peer.is_in_doubt && peer.join.is_some() {
             self.origins.extend(&peer.origins);
         }
         if self.origins.is_empty() {
