@@ -113,8 +113,8 @@ impl PushPulls<'_> {
             .map_err(rpc::failed("Error connecting to Serf agent"))?;
         // Bare spawn: this is a command, not the agent, and it reads the result.
         self.running.spawn(async move {
-            // A join is a push/pull.
-            let joined = client.join(vec![address], false).await;
+            // A join is a push/pull. Without `replay`, Serf would skip the events that it has not yet received.
+            let joined = client.join(vec![address], true).await;
             joined.is_ok_and(|joined| joined.num > 0).then_some(name)
         });
         Ok(())

@@ -3,6 +3,7 @@
 //!
 //! See [`crate::serf::events`] for the terms.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,11 +55,18 @@ pub(in crate::serf) struct Contact {
 }
 
 /// The gossip that a node has had before its first push/pull.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct FirstGossip {
     pub at: Time,
-    /// The lowest Lamport time of its events.
-    pub ltime: u64,
+    pub ltimes: BTreeSet<u64>,
+}
+
+impl FirstGossip {
+    /// Lowers a peer's event clock past the gossiped events just below it. A sender that is behind must not lower it past others.
+    fn floor_below(&self, clock: u64) -> u64 {
+        let gossiped = (0..clock).rev().take_while(|ltime| self.ltimes.contains(ltime));
+        gossiped.last().unwrap_or(clock)
+    }
 }
 
 /// The thresholds that a peer gives to a new install.
@@ -200,7 +208,7 @@ impl Install {
     }
 
     /// The thresholds for a first contact with this peer. Call this after [`Install::sync_time`].
-    pub fn thresholds(&self, now: Time, contact: &Contact, gossip: Option<FirstGossip>) -> Thresholds {
+    pub fn thresholds(&self, now: Time, contact: &Contact, gossip: Option<&FirstGossip>) -> Thresholds {
         let JoinRequests {
             answered,
             oldest_unanswered,
@@ -222,7 +230,7 @@ impl Install {
         Thresholds {
             since,
             floor: gossip.map_or(contact.event_clock, |gossip| {
-                gossip.ltime.min(contact.event_clock)
+                gossip.floor_below(contact.event_clock)
             }),
             listed_at: Some(listed_at),
         }
@@ -242,7 +250,9 @@ impl Install {
 
         if thresholds.since.is_some() {
             if is_replay {
-                self.state.since = Some(self.state.last_contact);
+                // Only a cloned or renamed host has a floor, and has handled the events up to its last contact.
+                let is_renamed = self.state.floor > 0;
+                self.state.since = Some(if is_renamed { self.state.last_contact } else { 0 });
             } else if self.state.since.is_none() {
                 self.state.since = thresholds.since;
                 self.settles_from = thresholds.listed_at;
@@ -328,9 +338,6 @@ impl Install {
     /// Becomes a new install.
     pub fn forget_cluster(&mut self) {
         self.state = self.state.without_cluster();
-        if self.replays {
-            self.state.last_contact = 0;
-        }
     }
 
     /// Makes this node a founder of a prebuilt cluster.

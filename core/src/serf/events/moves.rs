@@ -91,7 +91,9 @@ impl UserEvents {
         if let Some(peer) = &contact.install {
             self.install.sync_time(cx.now, peer);
         }
-        let thresholds = self.install.thresholds(cx.now, contact, self.deferred.first);
+        let thresholds = self
+            .install
+            .thresholds(cx.now, contact, self.deferred.first.as_ref());
         if !self.moves.is_in_doubt || self.is_in_last_cluster(contact) {
             self.join_cluster(cx, contact, thresholds);
         } else if self.moves.stranger.is_none() {

@@ -241,7 +241,8 @@ impl EventOrder {
         let previous = first.previous?;
         let can_arrive = previous.ltime >= floor.max(cache.ring_start());
         let may_wait = can_arrive && self.held_bytes <= HELD_EVENT_BYTES_MAX;
-        let has_arrived = cache.contains(previous, first.event.sender.as_deref());
+        let sender = first.event.sender.as_deref();
+        let has_arrived = cache.referenced(previous).any(|event| event.may_be_from(sender));
         (may_wait && !has_arrived).then_some((previous, first.arrived_at))
     }
 

@@ -40,14 +40,14 @@ impl UserEvents {
     pub fn receive(&mut self, cx: &mut Context, event: UserEvent<'_>, message: &[u8]) {
         if self.is_in_doubt() || !self.install.has_joined() {
             let deferred = &mut self.deferred;
-            let first = deferred.first.get_or_insert(FirstGossip {
-                at: cx.now,
-                ltime: event.ltime,
-            });
-            first.ltime = first.ltime.min(event.ltime);
             let fits = deferred.bytes + message.len() <= DEFERRED_BYTES_MAX;
             if fits && deferred.messages.insert(message.to_vec()) {
                 deferred.bytes += message.len();
+                let first = deferred.first.get_or_insert_with(|| FirstGossip {
+                    at: cx.now,
+                    ltimes: BTreeSet::new(),
+                });
+                first.ltimes.insert(event.ltime);
             }
             return;
         }

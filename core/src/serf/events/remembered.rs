@@ -237,10 +237,10 @@ impl EventCache {
         self.recent.get(&(ltime, place)).map(|cached| &cached.event)
     }
 
-    /// A reference to the last cached event that this node has sent under this name.
-    pub fn last_own_event(&self, name: &str) -> Option<Previous> {
+    /// A reference to the last cached event that this node has sent.
+    pub fn last_own_event(&self) -> Option<Previous> {
         let mut events = self.recent.values().map(|cached| &cached.event);
-        let own = events.rfind(|event| event.is_own() && event.may_be_from(Some(name)))?;
+        let own = events.rfind(|event| event.is_own())?;
         Some(Previous::naming(own.ltime, &own.name, &own.payload))
     }
 
@@ -271,10 +271,11 @@ impl EventCache {
             || self.non_utf8_ltimes.contains(&ltime)
     }
 
-    /// Returns true if the referenced event of this sender is cached, and not compacted. An unknown sender equals any.
-    pub fn contains(&self, Previous { ltime, hash }: Previous, sender: Option<&str>) -> bool {
-        let mut known = self.recent.range((ltime, 0)..=(ltime, u32::MAX));
-        known.any(|(_, recent)| recent.hash as u16 == hash && recent.event.may_be_from(sender))
+    /// The uncompacted events that fit this reference.
+    pub fn referenced(&self, Previous { ltime, hash }: Previous) -> impl Iterator<Item = &SeenEvent> {
+        let known = self.recent.range((ltime, 0)..=(ltime, u32::MAX));
+        let fitting = known.filter(move |(_, recent)| recent.hash as u16 == hash);
+        fitting.map(|(_, recent)| &recent.event)
     }
 
     /// Writes a delivered event to the snapshot, unless it is older than the ring or already compacted.

@@ -184,7 +184,7 @@ impl UserEvents {
             stamp: if has_stamp { event.stamp } else { 0 },
             ..event
         };
-        let previous = self.predecessor(cx);
+        let previous = self.predecessor(cx, sender.as_deref());
         if let Lookup::New(place) = self.cache.look_up(&message) {
             let seen = SeenEvent {
                 ltime: event.ltime,
@@ -217,14 +217,17 @@ impl UserEvents {
 
     /// A reference to this node's previous event, if its push/pulls carry that one. Peers would otherwise hold all events for
     /// the gap timeout.
-    fn predecessor(&self, cx: &Context) -> Option<Previous> {
+    fn predecessor(&self, cx: &Context, sender: Option<&str>) -> Option<Previous> {
         let previous = match self.sent.last() {
-            None if cx.is_repair_enabled() && !self.is_in_doubt() => {
-                self.cache.last_own_event(&cx.facts.name)
-            }
+            None if cx.is_repair_enabled() && !self.is_in_doubt() => self.cache.last_own_event(),
             last => last,
         };
-        previous.filter(|previous| previous.ltime >= self.cache.ring_start())
+        // Peers may know an event that had no stamp as another sender's equal one.
+        let has_same_sender = |previous: Previous| {
+            let mut events = self.cache.referenced(previous);
+            sender.is_none() || events.any(|event| event.sender.as_deref() == sender)
+        };
+        previous.filter(|previous| previous.ltime >= self.cache.ring_start() && has_same_sender(*previous))
     }
 
     /// Makes the next event use a new Lamport time, because a member that has just joined skips those already

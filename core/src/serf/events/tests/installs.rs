@@ -227,11 +227,26 @@ fn a_replay_ends_with_the_join_that_has_asked_for_it() {
 
 #[test]
 fn a_replay_repeats_nothing_that_a_renamed_host_has_handled() {
-    let mut persisted = PersistedState::default();
-    persisted.install.get_or_insert_default().last_contact = LAST_CONTACT;
-    let mut node = start(&persisted, |config| config.replay = true);
+    for (floor, since) in [(5, LAST_CONTACT), (0, 0)] {
+        let mut persisted = PersistedState::default();
+        let stored = persisted.install.get_or_insert_default();
+        stored.last_contact = LAST_CONTACT;
+        stored.floor = floor;
+        let mut node = start(&persisted, |config| config.replay = true);
+        OTHER_CLUSTER.merge_into(&mut node);
+        assert_eq!((install(&node).since, install(&node).floor), (Some(since), floor));
+    }
+}
+
+#[test]
+fn early_gossip_lowers_the_floor_only_past_its_own_lamport_times() {
+    let mut node = new_install();
+    for ltime in [1, 7, 8] {
+        node.receive(stamped(ltime, "", 0));
+    }
+    node.now += secs(1);
     OTHER_CLUSTER.merge_into(&mut node);
-    assert_eq!(install(&node).since, Some(LAST_CONTACT));
+    assert_eq!(install(&node).floor, 7);
 }
 
 #[test]

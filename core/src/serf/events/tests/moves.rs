@@ -33,8 +33,7 @@ const SENT_4: Change = |run| {
     run.stored.events[3].role = EventRole::Sent;
     run.stored.events[3].sender = Some("me".into());
 };
-/// Event 4 was sent under another node name.
-const SENT_4_AS_OTHER: Change = |run| run.stored.events[3].role = EventRole::Sent;
+const UNSTAMPED_4: Change = |run| run.stored.events[3].sender = None;
 const UNSENT: Change = |run| {
     run.stored.early_events.push(EarlyEvent {
         number: 0,
@@ -212,7 +211,7 @@ fn the_first_event_of_a_run_links_to_an_own_restored_event_only_if_peers_will_ge
     let table: [(&[Change], _); 4] = [
         (&[SENT_4], Some(4)),
         (&[], None),
-        (&[SENT_4_AS_OTHER], None),
+        (&[SENT_4, UNSTAMPED_4], None),
         (&[SENT_4, NEW_SEEDS], None),
     ];
     for (changes, predecessor) in table {
