@@ -67,6 +67,8 @@ pub(super) struct Install {
     waiting: Vec<usize>,
     /// The times at which the groups of hosts that it has met came into being.
     origins: BTreeSet<Time>,
+    /// The earliest origin that it has ever had. A later peer of the same join may have saved one that seems lost.
+    first_origin: Option<Time>,
     /// The seeds that it had at its last contact.
     seeds_hash: u64,
     /// True from a leave, a change of seeds or a manual join, until the next contact.
@@ -191,6 +193,7 @@ impl Ledger {
             held: BTreeSet::new(),
             waiting: Vec::new(),
             origins: BTreeSet::new(),
+            first_origin: None,
             seeds_hash: 0,
             is_in_doubt: false,
             first_contact_in_run: None,
@@ -379,11 +382,8 @@ impl Install {
         self.seeds_hash = self.settings.seeds_hash;
 
         if is_in_doubt && self.origins.is_disjoint(&peer.origins) {
-            if peer
-                .origins
-                .first()
-                .is_some_and(|first| *first <= self.last_contact)
-            {
+            let mut peer_origins = peer.origins.iter().chain(&peer.first_origin);
+            if peer_origins.any(|origin| *origin <= self.last_contact) {
                 self.estranged_at = Some(at);
             }
             // A peer that is in doubt too has no origin to offer.
@@ -399,5 +399,6 @@ impl Install {
         if self.origins.is_empty() {
             self.origins.insert(at);
         }
+        self.first_origin = self.origins.iter().chain(&self.first_origin).min().copied();
     }
 }
