@@ -276,7 +276,7 @@ fn the_last_install_record_and_the_origins_of_events_survive_restarts() {
 }
 
 #[test]
-fn a_cloned_snapshot_becomes_a_new_install_that_keeps_only_the_times() {
+fn a_cloned_snapshot_becomes_a_new_install_that_withholds_its_events() {
     let (_directory, path) = temp_snapshot_path();
     block_on(async {
         let (_, mut recorder) = open(&path);
@@ -291,7 +291,6 @@ fn a_cloned_snapshot_becomes_a_new_install_that_keeps_only_the_times() {
             recorded_at: NOW,
             // The stamp of the stored event is later than the last contact.
             last_contact: 1000,
-            floor: marks(8).event,
             ..InstallRecord::default()
         };
         for is_foreign in [true, false] {
@@ -300,10 +299,9 @@ fn a_cloned_snapshot_becomes_a_new_install_that_keeps_only_the_times() {
                 (loaded.is_foreign, loaded.memory.install),
                 (is_foreign, Some(expected))
             );
-            assert_eq!(
-                (loaded.memory.events, loaded.memory.early_events),
-                (vec![], vec![])
-            );
+            assert_eq!(loaded.memory.early_events, []);
+            let roles = loaded.memory.events.iter().map(|event| event.role);
+            assert!(roles.eq([EventRole::Withheld]));
             finish(recorder).await;
         }
     });

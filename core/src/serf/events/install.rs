@@ -242,17 +242,13 @@ impl Install {
         let now = self.clock.read(cx.now);
         let is_replay = self.replays && !self.has_joined();
         if !self.has_joined() {
-            if !is_replay {
-                self.state.floor = self.state.floor.max(thresholds.floor);
-            }
+            self.state.floor = if is_replay { 0 } else { thresholds.floor };
             self.state.trusts_floor = thresholds.since.is_none();
         }
 
         if thresholds.since.is_some() {
             if is_replay {
-                // Only a cloned or renamed host has a floor, and has handled the events up to its last contact.
-                let is_renamed = self.state.floor > 0;
-                self.state.since = Some(if is_renamed { self.state.last_contact } else { 0 });
+                self.state.since = Some(0);
             } else if self.state.since.is_none() {
                 self.state.since = thresholds.since;
                 self.settles_from = thresholds.listed_at;

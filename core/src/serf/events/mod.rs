@@ -17,7 +17,7 @@
 //! | chain | the substitute for the predecessors of restored events, which the snapshot lacks |
 //! | gap | a missing Lamport time or predecessor |
 //! | held event | one that was received, and waits behind a gap for its delivery |
-//! | withheld event | one that was received under a former key, and is not sent to peers |
+//! | withheld event | one from under a former key or node name, which is not sent to peers |
 //! | early event | one that this node queues until its first join |
 //! | catch-up | fetching the missed events by push/pull after a restart |
 //! | job | the run of a `once` handler, which only one member of the cluster executes for each event |

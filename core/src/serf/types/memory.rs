@@ -46,14 +46,14 @@ impl PersistedState {
     }
 
     /// Makes this the state of a node that has never joined a cluster, and returns the records that change its store in the
-    /// same way. The clocks and queries stay, because other nodes may have seen them.
+    /// same way. The clocks and queries stay, because other nodes may have seen them. The events stay too, so that none
+    /// runs twice on this disk, but are withheld from peers.
     ///
     /// Call this if the state belongs to another node, as on a cloned disk, because that node may be in another cluster.
     pub fn begin_new_install(&mut self) -> Vec<Record> {
         self.install = self.install.map(InstallRecord::without_cluster);
         if let Some(install) = &mut self.install {
-            // A first contact is never dated before the last one, so no event runs twice on this disk.
-            install.floor = self.marks.event;
+            // A first contact is never dated before the last one, so a lagging peer brings no older event.
             let stamps = self.events.iter().filter_map(SeenEvent::senders_stamp);
             install.last_contact = stamps.fold(install.last_contact, u64::max);
         }
@@ -63,11 +63,10 @@ impl PersistedState {
             .into_iter()
             .map(Record::ForgetMember)
             .collect();
-        records.extend(
-            self.events
-                .drain(..)
-                .map(|event| Record::ForgetEvents(event.ltime)),
-        );
+        for event in &mut self.events {
+            event.role = EventRole::Withheld;
+            records.push(Record::Event(event.clone()));
+        }
         records.extend(
             self.early_events
                 .drain(..)

@@ -257,7 +257,7 @@ fn resumable_runs(
     Runs::new(own)
 }
 
-/// Removes the members and the user events from `loaded`, and adds their removal to `changes`.
+/// Makes `loaded` the state of a node that has never joined, and adds that to `changes`.
 fn begin_new_install(changes: &mut Batch, loaded: &mut Loaded) {
     for event in &loaded.memory.early_events {
         loaded.warnings.push(format!(

@@ -226,15 +226,18 @@ fn a_replay_ends_with_the_join_that_has_asked_for_it() {
 }
 
 #[test]
-fn a_replay_repeats_nothing_that_a_renamed_host_has_handled() {
-    for (floor, since) in [(5, LAST_CONTACT), (0, 0)] {
-        let mut persisted = PersistedState::default();
-        let stored = persisted.install.get_or_insert_default();
-        stored.last_contact = LAST_CONTACT;
-        stored.floor = floor;
-        let mut node = start(&persisted, |config| config.replay = true);
-        OTHER_CLUSTER.merge_into(&mut node);
-        assert_eq!((install(&node).since, install(&node).floor), (Some(since), floor));
+fn a_renamed_host_repeats_and_offers_none_of_its_events_even_in_a_replay() {
+    let mut persisted = last_run();
+    persisted.begin_new_install();
+    let mut node = start(&persisted, |config| config.replay = true);
+    OTHER_CLUSTER.at(5).merge_into(&mut node);
+    node.take();
+    assert_eq!(node.serf.events.wire_ring(false).0.iter().flatten().count(), 0);
+
+    for (name, is_handled) in [("old", false), ("unknown", true)] {
+        node.receive(user_event(2, name, b"", false));
+        let has_event = node.take().iter().any(|line| line.starts_with("event"));
+        assert_eq!(has_event, is_handled, "{name}");
     }
 }
 
