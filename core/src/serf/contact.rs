@@ -52,15 +52,22 @@ impl Serf {
         Ok((remote, flags))
     }
 
-    /// Makes the first contact of this run with a peer that has dialled. The reply then has the time and the founding times
-    /// that both hosts share from now on.
+    /// Makes the first contact of this run with a peer that has dialled, or the first with a new version. The reply then has the
+    /// time and the founding times that both hosts share from now on.
     pub(super) fn meet_before_reply(&mut self, state: &[u8], requests: JoinRequests) {
-        // A request with range digests lacks the names that may resolve a doubt.
-        if self.events.has_met_peer() || (self.events.is_in_doubt() && Ranges::of(state) != Ranges::default())
-        {
+        let has_met_peer = self.events.has_met_peer();
+        if has_met_peer && !self.events.is_upgraded() {
             return;
         }
-        if let Ok((remote, flags)) = self.decode_state(state) {
+        // A request with range digests lacks the names that may resolve a doubt.
+        if self.events.is_in_doubt() && Ranges::of(state) != Ranges::default() {
+            return;
+        }
+        let Ok((remote, flags)) = self.decode_state(state) else {
+            return;
+        };
+        // A peer in doubt goes by names as long as this node has no founding time.
+        if !(has_met_peer && flags.install.is_in_doubt) {
             self.meet(&remote, flags, requests);
         }
     }

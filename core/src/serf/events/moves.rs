@@ -66,6 +66,11 @@ impl UserEvents {
         self.met_peer_at.is_some()
     }
 
+    /// Returns true if this node has only known old versions.
+    pub fn is_upgraded(&self) -> bool {
+        self.install.is_upgraded()
+    }
+
     /// Returns true if this was a member in the last run. Always false once this run has met a peer.
     pub fn remembers(&self, name: &str) -> bool {
         self.moves.former_members.contains(name)

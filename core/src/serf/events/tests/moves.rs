@@ -172,6 +172,18 @@ fn a_responder_decides_on_a_full_request_before_it_replies() {
     }
 }
 
+/// Each side would otherwise choose its own, and a later doubt would end as a move.
+#[test]
+fn a_responder_that_has_only_met_serf_replies_with_a_founding_time() {
+    let mut node = super::catch_up::new_install();
+    OLD_CLUSTER.with(|peer| peer.time = 0).merge_into(&mut node);
+    assert_eq!(flags(&mut node).install.founded.earliest(), None);
+
+    node.serf
+        .prepare_reply(node.now, &OLD_CLUSTER.encode(), JoinRequests::default());
+    assert!(flags(&mut node).install.founded.earliest().is_some());
+}
+
 #[test]
 fn a_moved_host_drops_the_members_and_events_of_earlier_runs_only() {
     let mut node = restart_with(&[NEW_SEEDS, UNSENT]);
