@@ -33,6 +33,9 @@ pub(super) struct Ledger {
     pub has_had_old_version: bool,
     /// True once a host that has moved has met another, before either had concluded its move.
     pub have_moved_together: bool,
+    /// True once a host in doubt has met one with another origin. What it keeps then depends on when its join ends, so
+    /// any later doubt may end as a move.
+    has_had_stranger: bool,
     /// The last delivery of each event from each disk, by their numbers.
     deliveries: BTreeMap<(usize, usize), Handled>,
 }
@@ -257,13 +260,16 @@ impl Ledger {
     fn accept(&mut self, sender: usize, at: Time, name: &str, command: CommandId) {
         let number = self.events.len();
         let install = &mut self.installs[sender];
+        let is_estranged = install
+            .estranged_at
+            .is_some_and(|since| at < since + JOIN_DURATION_MAX);
         self.events.push(SentEvent {
             name: name.to_owned(),
             command,
             sender,
             cluster: install.cluster,
             accepted: at,
-            latest: if install.is_moving(at) {
+            latest: if install.is_moving(at) || is_estranged {
                 at + BOOT_ALLOWANCE
             } else {
                 at
@@ -323,6 +329,12 @@ impl Ledger {
         peer.listed_at.get_or_insert(at);
         if peer.join.is_none() {
             install.known_at_reply.insert(peer_number, install.known.clone());
+        }
+        if install.is_in_doubt && !install.origins.is_empty() {
+            if self.has_had_stranger {
+                install.estranged_at = Some(at);
+            }
+            self.has_had_stranger |= install.origins.is_disjoint(&peer.origins);
         }
         install.merge_origins(peer, at);
         install.known.extend(&peer.known);
