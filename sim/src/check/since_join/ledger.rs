@@ -330,7 +330,8 @@ impl Ledger {
         if peer.join.is_none() {
             install.known_at_reply.insert(peer_number, install.known.clone());
         }
-        if install.is_in_doubt && !install.origins.is_empty() {
+        let is_in_doubt = install.is_in_doubt && !install.origins.is_empty();
+        if is_in_doubt {
             if self.has_had_stranger {
                 install.estranged_at = Some(at);
             }
@@ -359,7 +360,7 @@ impl Ledger {
         }
         if at == first_contact && (is_new || install.estranged_at == Some(at)) {
             // A host in doubt becomes a new install only when its join has ended.
-            let may_be_in_doubt = install.has_moved || !is_new;
+            let may_be_in_doubt = install.has_moved || is_in_doubt;
             for &event in &install.waiting {
                 let event = &mut self.events[event];
                 event.latest = event.accepted + BOOT_ALLOWANCE;
