@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::HostId;
+use crate::{HostId, OldSnapshot};
 use fyrd_core::node::{CommandId, ExchangeId};
 use fyrd_core::time::Time;
 
@@ -49,16 +49,6 @@ pub(crate) enum Step {
         peer: HostId,
         dialled_at: Time,
     },
-}
-
-/// The program that has written a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OldSnapshot {
-    /// Serf stores members and clocks, but no events. It ignores all events below its stored clock.
-    Serf,
-    /// Fyrd 0.2.0.
-    Fyrd020,
 }
 
 /// What the operator has chosen for one start.

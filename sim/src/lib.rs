@@ -39,7 +39,6 @@ pub use addresses::Fallback;
 pub use config::WorldConfig;
 pub use disk::Disk;
 pub use event::Power;
-pub use history::OldSnapshot;
 #[cfg(feature = "campaign")]
 pub use host::fault;
 pub use net::{Net, Tapped};
@@ -73,6 +72,16 @@ const PORT: u16 = 7946;
 /// Identifies a host of a world.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostId(pub usize);
+
+/// The program that has written a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OldSnapshot {
+    /// Serf stores members and clocks, but no events. It ignores all events below its stored clock.
+    Serf,
+    /// Fyrd 0.2.0.
+    Fyrd020,
+}
 
 /// The simulated network and all hosts on it.
 #[derive(Debug)]

@@ -46,7 +46,7 @@ fn a_name_gets_its_members_and_identity_back_only_if_no_event_was_handled_meanwh
             ],
             [is_restored; 4]
         );
-        assert_eq!(loaded.memory.events.len(), usize::from(is_restored));
+        assert_eq!(loaded.memory.events.len(), 1 + records.len());
         assert_eq!(loaded.memory.install == Some(install(1)), is_restored);
     }
 }

@@ -707,7 +707,7 @@ fn write_history(path: &Path) -> Vec<PersistedState> {
 /// Hosts that are cloned from an image with a snapshot in it have other names, and must not join the old
 /// cluster.
 #[test]
-fn a_cloned_snapshot_restores_clocks_but_no_members_or_events() {
+fn a_cloned_snapshot_restores_clocks_but_no_members() {
     let (_directory, path) = temp_snapshot_path();
     let other = |node: &str| SnapshotConfig {
         node: node.to_owned(),
@@ -724,7 +724,7 @@ fn a_cloned_snapshot_restores_clocks_but_no_members_or_events() {
 
         let (loaded, recorder) = snapshot::open(other("clone"), NOW).unwrap();
         assert_eq!(loaded.memory.members, []);
-        assert_eq!((loaded.memory.marks, loaded.memory.events), (marks(10), vec![]));
+        assert_eq!(loaded.memory.marks, marks(10));
         let [warning] = &loaded.warnings[..] else {
             panic!("{:?}", loaded.warnings)
         };

@@ -5,8 +5,8 @@ use rand::RngExt;
 use super::Host;
 use crate::event::Power;
 #[cfg(feature = "campaign")]
-use crate::history::{OldSnapshot, Step};
-use crate::{HostId, World};
+use crate::history::Step;
+use crate::{HostId, OldSnapshot, World};
 use fyrd_core::wire::InstallId;
 
 impl World {

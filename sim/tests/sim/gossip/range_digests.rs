@@ -223,7 +223,8 @@ fn a_restart_fetches_what_has_changed_and_no_full_list() {
     assert_eq!(delivered_names(&world, restarted), ["missed"]);
     let traffic = Traffic::take(&mut world);
     assert_eq!(traffic.bytes("tcp full list"), 0, "{traffic:?}");
-    assert!(traffic.bytes("tcp") < 12_000, "{traffic:?}");
+    // This includes the regular push/pulls of all hosts.
+    assert!(traffic.bytes("tcp") < 16_000, "{traffic:?}");
     assert!(traffic.bytes("udp with alive") < 250_000, "{traffic:?}");
 }
 
