@@ -6,7 +6,9 @@ use std::process::Command;
 
 use crate::support::agent::STATE_DIRECTORY;
 use crate::support::keys::{fingerprint, own_fingerprint};
-use crate::support::restarts::{assert_handles, plain, primary_key, rotate, send, snapshot_path, stop};
+use crate::support::restarts::{
+    assert_handles, plain, primary_key, rotate, send, snapshot_path, stop, wait_for_end_of_gossip,
+};
 use crate::support::{
     Agent, AgentBuilder, KEY_24, KEY_32, Kind, tier, until, wait_all_alive, wait_for_statuses,
 };
@@ -51,6 +53,8 @@ fn pair_with_queued_run() -> (Agent, Agent) {
     send(&a, "v2");
     assert_handles(&b, &["v1", "v2"]);
     until("the first run starts", || b.lines("runs") == ["v1"]);
+    // A new install that gets gossip starts a push/pull with its sender.
+    wait_for_end_of_gossip(&a);
     (a, b)
 }
 
