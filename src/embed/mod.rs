@@ -118,7 +118,7 @@ impl Agent {
     /// of the disk. Concurrent calls share their flushes. If the disk has failed, it returns at once.
     ///
     /// # Errors
-    /// If the encoded name and payload together exceed 512 bytes. Also if a slow disk has not stored the event within
+    /// If the encoded name and payload together exceed 512 bytes, or if a slow disk has not stored the event within
     /// 5 s, and it has been sent to no member; it may then still be sent later.
     pub async fn user_event(&self, name: impl Into<String>, payload: impl AsRef<[u8]>) -> Result<(), Error> {
         let event = Command::UserEvent {

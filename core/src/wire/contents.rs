@@ -352,7 +352,8 @@ mod tests {
             payload: b"x",
             ..RingEvent::default()
         });
-        let (ltime, events) = (9, events.to_vec());
+        let ltime = 9;
+        let events = events.to_vec();
         contents.serf.events.push(Some(UserEvents { ltime, events }));
         let layout = Layout::fitting(&contents);
         change(&mut contents);

@@ -367,14 +367,12 @@ mod tests {
             [slot, event, b"\x81\xa4Name\xa2ok\xa5LTime\x07"].concat()
         };
         let (name, payload) = ("ok", &b""[..]);
-        let (ltime, events) = (
-            7,
-            vec![RingEvent {
-                name,
-                payload,
-                ..RingEvent::default()
-            }],
-        );
+        let ltime = 7;
+        let events = vec![RingEvent {
+            name,
+            payload,
+            ..RingEvent::default()
+        }];
         let latin1 = with(b"\x82\xa4Name\xa4caf\xe9\xa7Payload\xa1x");
         assert_eq!(
             state(&latin1).unwrap().events,
