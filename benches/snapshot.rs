@@ -107,8 +107,8 @@ fn commit(recorder: &mut Recorder, at: u64, hurry: bool) {
     recorder.commit(Commit {
         number: at,
         marks: marks(at),
-        left: false,
         hurry,
+        ..Commit::default()
     });
 }
 

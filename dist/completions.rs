@@ -62,7 +62,7 @@ fn takes_value(arg: &Arg) -> bool {
 
 /// The first sentence of a help text, with `escape` in front of each of these characters.
 fn help(text: Option<&clap::builder::StyledStr>, special: &[char], escape: &str) -> String {
-    let text = text.map(ToString::to_string).unwrap_or_default();
+    let text = text.map_or_default(ToString::to_string);
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let sentence = text.split(". ").next().unwrap_or_default().trim_end_matches('.');
     let escaped = sentence.chars().map(|c| {

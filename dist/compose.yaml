@@ -13,7 +13,7 @@ services:
     build:
       context: ..
       dockerfile: dist/Containerfile
-    image: localhost/fyrd:0.2.0
+    image: localhost/fyrd:0.3.0
     environment:
       FYRD_ENCRYPT_KEY: ${FYRD_ENCRYPT_KEY:?dist/.env has none}
       # The name of the service has the addresses of all its containers.

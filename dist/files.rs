@@ -77,9 +77,7 @@ fn overview(commands: &[Command]) -> String {
     for command in commands {
         roff.control("TP", []);
         roff.text([bold(format!("fyrd-{}", command.get_name())), roman("(1)")]);
-        roff.text([roman(
-            command.get_about().map(ToString::to_string).unwrap_or_default(),
-        )]);
+        roff.text([roman(command.get_about().map_or_default(ToString::to_string))]);
     }
     roff.control("SH", ["FILES"]);
     for (file, what) in [

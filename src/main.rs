@@ -8,7 +8,7 @@ use fyrd_agent::cli;
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    cli::hide_secret_arguments();
+    cli::hide_secret_arguments(&arguments);
 
     let stdout_is_terminal = std::io::stdout().is_terminal();
     let stderr_is_terminal = std::io::stderr().is_terminal();

@@ -27,11 +27,8 @@ fn a_host_that_is_killed_after_a_rotation_rejoins_and_handles_the_event_that_it_
     let with_old_key = builder("old").start();
     assert_eq!(with_old_key.cli(&["join", &a.address()]).code, Some(1));
 
-    // A crash before the next flush may repeat v1. The queries of the rotation are stored after that run.
-    until("the snapshot is up to date", || {
-        let info = c.info();
-        info["snapshot"]["query_time"] == info["serf"]["query_time"]
-    });
+    // A crash before the next flush may repeat v1.
+    c.flush_snapshot();
     c.kill();
     deploy(&b, "v2");
     wait_for_deploys(&[&a, &b], &["v1", "v2"]);

@@ -309,6 +309,8 @@ fn requests() -> Vec<Vec<u8>> {
         }),
         Request::Handlers,
         Request::RelayedAcks,
+        Request::ListEvents,
+        Request::EventResults(Default::default()),
     ];
     let bytes: Vec<Vec<u8>> = (1..)
         .zip(&requests)

@@ -33,16 +33,10 @@ const NAME: &str = "released";
 
 #[test]
 fn everything_that_worked_with_a_release_still_works() {
-    let releases = entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released"));
-    assert!(releases.len() >= 2, "{releases:?}");
-    // An agent whose members are gone waits for a minute before it resumes its queued runs.
-    support::run_in_parallel(&releases, |release| {
+    support::run_in_parallel(&releases(), |release| {
         check_flags(release);
         check_configs(release);
         check_snapshots(release);
-        if release.join("resumed.json").exists() {
-            check_keyring_and_queued_runs(release);
-        }
         if release.join("host").exists() {
             check_host_keys(&release.join("host"));
         }
@@ -53,6 +47,22 @@ fn everything_that_worked_with_a_release_still_works() {
             assert_eq!(agent.wait_for_exit(), Some(0), "rpc.jsonl ends with a leave");
         }
     });
+}
+
+/// An agent whose members are gone waits for a minute before it resumes its queued runs.
+#[test]
+#[ignore = "slow"]
+fn the_stored_keyring_and_queued_runs_of_each_release_are_resumed() {
+    let mut releases = releases();
+    releases.retain(|release| release.join("resumed.json").exists());
+    assert!(!releases.is_empty());
+    support::run_in_parallel(&releases, |release| check_keyring_and_queued_runs(release));
+}
+
+fn releases() -> Vec<PathBuf> {
+    let releases = entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released"));
+    assert!(releases.len() >= 2, "{releases:?}");
+    releases
 }
 
 /// Both hosts had rotated their key. `web-2` had handled `v1` to `v5`. `web-1` had handled `v1` and `v2`, and had queued

@@ -10,6 +10,11 @@ pub fn user_name(uid: u32) -> String {
     user(uid).map_or_else(|| uid.to_string(), |user| user.name)
 }
 
+/// The ID of the user with this name, if there is one.
+pub fn user_id(name: &str) -> Option<u32> {
+    Some(User::from_name(name).ok()??.uid.as_raw())
+}
+
 /// The name of a group, or the ID if it has none.
 pub fn group_name(gid: u32) -> String {
     group(gid).map_or_else(|| gid.to_string(), |group| group.name)

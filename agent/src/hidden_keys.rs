@@ -40,7 +40,7 @@ pub fn hide_keys_in(problem: Problem) -> Problem {
 
 /// True if the text begins with a valid key that is unlikely to be a path or a name. Anything may follow the key.
 pub fn starts_with_key(text: &str) -> bool {
-    let base64 = text.strip_prefix(CIPHER_PREFIX).unwrap_or(text);
+    let base64 = text.trim_prefix(CIPHER_PREFIX);
     BASE64_WORD
         .captures(base64)
         .is_some_and(|word| base64.starts_with(&word[0]) && is_key(&word) && Key::parse(&word[0]).is_ok())

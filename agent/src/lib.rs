@@ -20,6 +20,7 @@ mod listen;
 mod logged;
 mod look_alike;
 mod pattern;
+mod results;
 pub mod rpc;
 mod sandbox;
 mod scripts;

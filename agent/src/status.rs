@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, SecondsFormat, Utc};
+use jiff::Timestamp;
 
 use crate::checks;
 use crate::events::handlers::HandlerStatistics;
@@ -43,6 +43,8 @@ pub struct Status {
     pub checks: Vec<checks::Report>,
     /// True while the host is booting, and its services have not started.
     pub is_booting: bool,
+    /// The entries of the tag `unready` for required handlers.
+    pub unfinished_handlers: Vec<String>,
 }
 
 impl Status {
@@ -59,7 +61,8 @@ impl Status {
             .checks
             .iter()
             .filter(|check| check.state == checks::State::Failing);
-        let failing: Vec<&str> = failing.map(|check| check.name.as_str()).collect();
+        let failing = failing.map(|check| &check.name).chain(&self.unfinished_handlers);
+        let failing: Vec<&str> = failing.map(String::as_str).collect();
 
         let mut reasons: Vec<String> = of_list.iter().map(|reason| reason.text(may_read)).collect();
         if self.is_booting {
@@ -78,5 +81,6 @@ impl Status {
 
 /// Formats a time as an RFC 3339 timestamp in UTC, to the second.
 pub fn format_timestamp(at: Time) -> String {
-    DateTime::<Utc>::from(clock::time_of_day(at)).to_rfc3339_opts(SecondsFormat::Secs, true)
+    let time = Timestamp::try_from(clock::time_of_day(at)).unwrap_or_default();
+    format!("{time:.0}")
 }

@@ -2,7 +2,7 @@
 //! spreading of a change with theory, and check how well coordinates fit known topologies.
 //!
 //! ```text
-//! cargo bench --bench experiments                    # lifeguard, convergence and vivaldi
+//! cargo bench --bench experiments                    # lifeguard, convergence, vivaldi and results
 //! cargo bench --bench experiments -- convergence     # one of them
 //! cargo bench --bench experiments -- scale           # 1,000, 10,000 and 30,000 nodes, which takes 9 GB
 //! cargo bench --bench experiments -- scale 5000      # 5,000 nodes
@@ -12,6 +12,7 @@
 
 mod convergence;
 mod lifeguard;
+mod results;
 mod scale;
 mod vivaldi;
 
@@ -25,10 +26,11 @@ fn main() {
     if !arguments.iter().any(|argument| argument == "--bench") {
         return;
     }
-    let experiments: [(&str, fn()); 4] = [
+    let experiments: [(&str, fn()); 5] = [
         ("lifeguard", lifeguard::print),
         ("convergence", convergence::print),
         ("vivaldi", vivaldi::print),
+        ("results", results::print),
         ("scale", scale::print),
     ];
     let named: Vec<&String> = arguments

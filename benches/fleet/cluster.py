@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from .figures import THEIRS
 from .network import Network
 from .rpc import COLLECTOR, TOKEN, Caller, Listener, packed
 
@@ -17,6 +18,7 @@ KEY = base64.b64encode(bytes(range(32))).decode()
 # Events are read once no data has arrived for this time.
 QUIET_S = 0.15
 STREAM = {"Type": "member-failed,member-leave,user"}
+SYNCS = "fsync,fdatasync,syncfs,sync_file_range"
 Key = tuple[str, str]
 
 
@@ -34,6 +36,11 @@ def memory_mb(pid: int, key: str) -> float:
     raise RuntimeError(f"/proc/{pid}/smaps_rollup has no {key}")
 
 
+def plain_options(program: str) -> list[str]:
+    """The options of a `plain` agent on `wan`. Serf needs a flag for the snapshot that Fyrd has by default."""
+    return ["-profile=wan", *(["-snapshot=snapshot"] if program == THEIRS else [])]
+
+
 def wait_until(done: Callable[[], bool], timeout: float, interval: float = 0.05) -> bool:
     end = time.perf_counter() + timeout
     while not done():
@@ -44,9 +51,12 @@ def wait_until(done: Callable[[], bool], timeout: float, interval: float = 0.05)
 
 
 class Agent:
-    """A running agent, set up as in the packages: with a keyring file and a snapshot. Its output goes to a file. If
-    the agent fails, the end of the file is shown. `gate` is the reading end of a pipe: the agent starts when the other
-    end is closed."""
+    """A running agent, set up as in the packages: with a keyring file and a snapshot. With `plain`, it has only
+    `-encrypt`, and Fyrd creates its default snapshot. The agent runs in a directory of its own, and its output goes to
+    a file there. If the agent fails, the end of the file is shown.
+
+    `gate` is the reading end of a pipe: the agent starts when the other end is closed. `sync_delay_ms` is added to each
+    of its syncs, which needs strace."""
 
     # The default parent of the agents' directories. Unlike /tmp, it is on a disk, so syncs take time as in production.
     state = Path("/var/tmp")
@@ -60,14 +70,13 @@ class Agent:
         options: Iterable[str],
         gate: int | None = None,
         state: Path | None = None,
+        plain: bool = False,
+        sync_delay_ms: int = 0,
     ):
         self.name, self.network = name, network
         self.bind = f"{network.address(place)}:7946"
         self.rpc = (network.rpc_address, RPC_PORT + place)
         self.folder = tempfile.TemporaryDirectory(dir=state or Agent.state)
-        keyring = f"{self.folder.name}/keyring"
-        with open(os.open(keyring, os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="ascii") as file:
-            json.dump([KEY], file)
         config = Path(self.folder.name, "rpc.json")
         config.touch(0o600)
         config.write_text(json.dumps({"rpc_auth": TOKEN}), encoding="ascii")
@@ -78,14 +87,34 @@ class Agent:
         rpc = f"{self.rpc[0]}:{self.rpc[1]}"
         words = [binary, "agent", f"-node={name}", f"-bind={self.bind}", f"-rpc-addr={rpc}", "-log-level=err"]
         words.append(f"-config-file={config}")
-        self.words = [*words, f"-keyring-file={keyring}", f"-snapshot={self.folder.name}/snapshot", "-rejoin", *options]
+        words += [f"-encrypt={KEY}"] if plain else self.packaged_options()
+        self.words = [*self.sync_delayer(sync_delay_ms), *words, "-rejoin", *options]
         self.launch(gate)
+
+    def packaged_options(self) -> list[str]:
+        keyring = f"{self.folder.name}/keyring"
+        with open(os.open(keyring, os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="ascii") as file:
+            json.dump([KEY], file)
+        return [f"-keyring-file={keyring}", f"-snapshot={self.folder.name}/snapshot"]
+
+    @staticmethod
+    def sync_delayer(delay_ms: int) -> list[str]:
+        if not delay_ms:
+            return []
+        # With -D, the agent is the child of this process. With the seccomp filter, other calls keep their speed.
+        tracer = ["strace", "-D", "--follow-forks", "--seccomp-bpf", "--output=/dev/null", f"--trace={SYNCS}"]
+        return [*tracer, f"--inject={SYNCS}:delay_exit={delay_ms}ms"]
 
     def launch(self, gate: int | None = None) -> None:
         words = self.words if gate is None else ["sh", "-c", 'read _; exec "$@"', "sh", *self.words]
         stdin = subprocess.DEVNULL if gate is None else gate
+        folder = self.folder.name
+        environment = {**os.environ, "STATE_DIRECTORY": folder}
         with self.network.entered():
-            self.process = subprocess.Popen(words, stdin=stdin, stdout=self.log, stderr=self.log)
+            self.launched = time.perf_counter()
+            self.process = subprocess.Popen(
+                words, stdin=stdin, stdout=self.log, stderr=self.log, cwd=folder, env=environment
+            )
 
     def restart(self) -> None:
         """Kills the agent, and starts it again from its snapshot."""
@@ -108,7 +137,7 @@ class Agent:
     def pid(self) -> int:
         return self.process.pid
 
-    def caller(self, timeout: float = 60.0) -> Caller:
+    def caller(self, timeout: float = 60.0, interval: float = 0.02) -> Caller:
         """Connects to the agent as soon as it accepts connections."""
         end = time.perf_counter() + timeout
         while True:
@@ -117,7 +146,7 @@ class Agent:
             except OSError as error:
                 if self.process.poll() is not None or time.perf_counter() > end:
                     raise RuntimeError(f"{self.name} is not up: {error}; {self.last_words()}") from error
-                time.sleep(0.02)
+                time.sleep(interval)
 
     def last_words(self) -> str:
         self.log.seek(0)

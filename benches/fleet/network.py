@@ -125,6 +125,11 @@ class Network:
             ip(f"link set {name} mtu 1500 up\nroute add {to.prefix}.0.0/16 dev {name} src {source}\n")
         return end
 
+    def connect_from(self, place: int, to: "Network") -> None:
+        """Makes the address at `place` the source of streams over the link to `to`, as on a host with one address."""
+        with self.entered():
+            ip(f"route replace {to.prefix}.0.0/16 dev {FAR}{to.number} src {self.address(place)}\n")
+
     def bytes_to_others(self) -> int:
         """The bytes that this network has sent over its links, with the IP headers."""
         with self.entered(), open("/proc/thread-self/net/dev", encoding="ascii") as lines:

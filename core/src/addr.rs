@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 /// Returns true if a string is a Windows path, with or without quotes: it begins with `C:\`, `C:/` or `\\`. No address,
 /// URL or event filter begins like that.
 pub fn is_windows_path(text: &str) -> bool {
-    match text.strip_prefix('"').unwrap_or(text).as_bytes() {
+    match text.trim_prefix('"').as_bytes() {
         [drive, b':', b'\\' | b'/', ..] => drive.is_ascii_alphabetic(),
         [b'\\', b'\\', ..] => true,
         _ => false,

@@ -20,7 +20,7 @@ pub enum DurationError<'a> {
 
 /// Reads a duration. Returns nanoseconds, which may be negative.
 pub fn parse(text: &str) -> Result<i64, DurationError<'_>> {
-    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let unsigned = text.trim_prefix(['-', '+']);
     if unsigned == "0" {
         return Ok(0);
     }

@@ -44,8 +44,8 @@ pub struct Envelope {
     datagram: Vec<u8>,
 }
 
-/// The progress of a member with a keyring in enabling encryption (docs/keys.md#encrypt-an-existing-cluster). Members
-/// at adjacent steps can communicate. Before the last step, a member counts as unencrypted for all other purposes.
+/// The progress of a member with a keyring in enabling encryption (docs/encryption.md#encrypt-an-existing-cluster).
+/// Members at adjacent steps can communicate. Before the last step, a member counts as unencrypted for all other purposes.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EncryptionStep {
@@ -349,6 +349,12 @@ impl Envelope {
                 .map_err(|error| error.to_string()),
             _ => Ok(plain),
         }
+    }
+
+    /// The key with which [`Envelope::close_reply`] encrypts, if any.
+    pub(crate) fn reply_key(&self) -> Option<Fingerprint> {
+        let keyring = self.keyring().filter(|_| self.step != EncryptionStep::Decrypts)?;
+        Some(keyring.primary().fingerprint())
     }
 
     /// Decrypts a stream message. The error tells how the encryption of the two nodes differs.

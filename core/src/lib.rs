@@ -115,6 +115,8 @@ pub mod deadline;
 pub mod duration;
 pub mod endpoint;
 pub mod envelope;
+#[doc(hidden)]
+pub mod escape;
 mod hash;
 #[doc(hidden)]
 pub mod msgpack;
@@ -125,6 +127,8 @@ mod outbox;
 pub mod re2;
 #[doc(hidden)]
 pub mod repeats;
+#[doc(hidden)]
+pub mod result_poll;
 pub mod rotation;
 pub mod serf;
 mod slots;

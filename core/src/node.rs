@@ -25,6 +25,7 @@ mod input;
 mod keys;
 mod leave;
 mod lockout;
+mod optional;
 mod outgoing;
 mod own_tags;
 mod preformed;

@@ -13,7 +13,7 @@
 #
 # Build the image, and load it onto the nodes, or push it to your registry and change `image` below:
 #
-#     docker build -f dist/Containerfile -t fyrd:0.2.0 .
+#     docker build -f dist/Containerfile -t fyrd:0.3.0 .
 apiVersion: v1
 kind: Service
 metadata:
@@ -54,7 +54,7 @@ spec:
         fsGroup: 999
       containers:
         - name: fyrd
-          image: fyrd:0.2.0
+          image: fyrd:0.3.0
           env:
             - name: FYRD_NODE
               valueFrom:

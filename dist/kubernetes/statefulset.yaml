@@ -9,7 +9,7 @@
 #
 # Build the image, and load it onto the nodes, or push it to your registry and change `image` below:
 #
-#     docker build -f dist/Containerfile -t fyrd:0.2.0 .
+#     docker build -f dist/Containerfile -t fyrd:0.3.0 .
 apiVersion: v1
 kind: Service
 metadata:
@@ -52,7 +52,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: fyrd
-          image: fyrd:0.2.0
+          image: fyrd:0.3.0
           env:
             - name: FYRD_ADVERTISE
               valueFrom:

@@ -92,7 +92,7 @@ fn parse_key_lines(text: &Text, path: &Path) -> Result<Option<Vec<Key>>, Keyring
 fn parse_json_keys(text: &str, path: &Path) -> Result<Vec<Key>, KeyringFileError> {
     let json = without_comments(text);
     let texts: Option<Vec<Option<Zeroizing<String>>>> =
-        serde_json::from_str(&json).map_err(|error| KeyringFileError::json(path, &error))?;
+        serde_json::from_str(&json).map_err(|error| KeyringFileError::json(path, &json, &error))?;
     let texts = texts.unwrap_or_default();
     if texts.is_empty() {
         return Err(KeyringFileError::NoKeys { path: path.into() });
@@ -104,6 +104,27 @@ fn parse_json_keys(text: &str, path: &Path) -> Result<Vec<Key>, KeyringFileError
         keys.push(Key::parse(text).map_err(|error| KeyringFileError::key(path, index, error))?);
     }
     Ok(keys)
+}
+
+/// The likely cause of a syntax error, without any of the text.
+fn syntax_fault(json: &str, error: &serde_json::Error) -> &'static str {
+    let earlier_lines = json.split_inclusive('\n').take(error.line().saturating_sub(1));
+    let line_start: usize = earlier_lines.map(str::len).sum();
+    // Columns count bytes from 1.
+    let (before, rest) =
+        json.split_at(json.floor_char_boundary((line_start + error.column()).saturating_sub(1)));
+    let previous = before.trim_end().chars().next_back();
+
+    match (previous, rest.chars().next()) {
+        _ if rest.starts_with("//") || rest.starts_with("/*") => {
+            "a comment that is not a line beginning with #"
+        }
+        (_, Some('#')) => "a comment that is not on a line of its own",
+        (Some(','), Some(']')) => "a comma after the last key",
+        (Some('"'), Some('"')) => "a missing comma between keys",
+        (_, Some('\'' | '‘' | '’' | '“' | '”')) => "a quote other than \"",
+        _ => "invalid JSON",
+    }
 }
 
 /// Blanks out comment lines, so that errors keep their line numbers. This is safe because JSON strings cannot span
@@ -243,11 +264,11 @@ impl KeyringFileError {
     }
 
     /// The parser's own message is not shown: it quotes the text at the fault, which may be a key.
-    fn json(path: &Path, error: &serde_json::Error) -> Self {
+    fn json(path: &Path, text: &str, error: &serde_json::Error) -> Self {
         let what = match error.classify() {
             Category::Eof => "unexpected end of JSON",
             Category::Data => "expected a list of strings",
-            Category::Syntax | Category::Io => "invalid JSON",
+            Category::Syntax | Category::Io => syntax_fault(text, error),
         };
         Self::Json {
             path: path.into(),
@@ -327,6 +348,8 @@ fn comment<'k>(start: &str, keys: impl Iterator<Item = &'k Key>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::replace::replace;
     use std::io::Write;
@@ -432,6 +455,42 @@ mod tests {
     }
 
     #[test]
+    fn a_syntax_error_names_its_cause_but_no_key() {
+        const KEY: &str = "8PHy8/T19vf4+fr7/P3+/w==";
+        for (text, cause) in [
+            ("[\"@\",]", "a comma after the last key at line 1"),
+            (
+                "[\r\n\"@\",\r\n# \"@\"\r\n]",
+                "a comma after the last key at line 4",
+            ),
+            (
+                "[\n\"@\" # new\n]",
+                "a comment that is not on a line of its own at line 2",
+            ),
+            (
+                "[\n// \"@\",\n\"@\"]",
+                "a comment that is not a line beginning with # at line 2",
+            ),
+            (
+                "[\"@\"] /* @ */",
+                "a comment that is not a line beginning with # at line 1",
+            ),
+            ("[\"@\"\n \"@\"]", "a missing comma between keys at line 2"),
+            ("['@']", "a quote other than \" at line 1"),
+            ("[“@”]", "a quote other than \" at line 1"),
+            ("[/@]", "invalid JSON at line 1"),
+        ] {
+            let error = parse(text.replace('@', KEY).as_bytes(), Path::new("ring"))
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains(cause) && !error.contains(&KEY[..4]),
+                "{text}: {error}"
+            );
+        }
+    }
+
+    #[test]
     fn loading_accepts_duplicates_and_json_escapes_like_serf() {
         let (_dir, path) = file_with(&format!(
             " [\"{K1}\",\n\"{K2}\", \"{K1}\", \"{}\"]\n",
@@ -534,9 +593,9 @@ mod tests {
         assert!(error.contains(dir.path().to_str().unwrap()), "{error}");
 
         let (_dir, huge) = file_with(&" ".repeat(MAX_FILE_LEN as usize + 1));
-        assert!(matches!(load(&huge), Err(KeyringFileError::TooLong { .. })));
+        assert_matches!(load(&huge), Err(KeyringFileError::TooLong { .. }));
         let (_dir, largest) = file_with(&format!("[]{}", " ".repeat(MAX_FILE_LEN as usize - 2)));
-        assert!(matches!(load(&largest), Err(KeyringFileError::NoKeys { .. })));
+        assert_matches!(load(&largest), Err(KeyringFileError::NoKeys { .. }));
     }
 
     #[test]

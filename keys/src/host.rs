@@ -4,7 +4,7 @@
 use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use base64::Engine;
@@ -23,7 +23,9 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::cipher::TAG_LEN;
-use crate::replace::{self, Access, ReplaceError, replace_bytes, retry_while_held, sweep};
+use crate::host_error::HostFileError;
+use crate::replace::{self, retry_while_held};
+use crate::stored::host_key_file::{HostKeyFile, MAX_FILE_LEN};
 use crate::text::Text;
 
 type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
@@ -43,9 +45,6 @@ const PREVIOUS_PREFIX: &str = "x25519-previous:";
 
 /// The maximum number of previous key pairs in a file.
 const MAX_PREVIOUS: usize = 8;
-
-/// The maximum size of a host key file. It has room for comments.
-const MAX_FILE_LEN: u64 = 4096;
 
 /// A host's public key. Every member may know it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -102,78 +101,61 @@ pub struct HostKey {
 }
 
 impl HostKey {
-    /// Loads this host's key pair from the file next to its keyring. If that file does not exist, generates a key pair
-    /// and saves it there, readable only by the owner.
-    pub fn open(keyring: &Path) -> Result<HostKey, HostFileError> {
-        let path = sibling_path(keyring, ".host-key");
-        sweep(&path);
-        match fs::metadata(&path) {
-            Ok(file) if file.len() > MAX_FILE_LEN => Err(HostFileError::NoPair { path }),
-            Ok(_) => {
-                let content = retry_while_held(|| fs::read(&path)).map(Zeroizing::new);
-                let content = content.map_err(HostFileError::io("read", &path))?;
-                HostKey::parse(&content).ok_or(HostFileError::NoPair { path })
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => HostKey::create(&path, []),
-            Err(error) => Err(HostFileError::io("read", &path)(error)),
+    /// Loads this host's key pair from its file, which is next to its keyring. If that file does not exist, generates a key
+    /// pair and saves it there, readable only by the owner.
+    pub fn open(file: impl Into<HostKeyFile>) -> Result<HostKey, HostFileError> {
+        let file = file.into();
+        match file.read()? {
+            Some(text) => HostKey::parse(&text).ok_or_else(|| file.no_pair()),
+            None => HostKey::create(&file, []),
         }
     }
 
-    /// Generates a new key pair and saves it next to the keyring. The old one is discarded.
-    pub fn replace(keyring: &Path) -> Result<HostKey, HostFileError> {
-        HostKey::create(&sibling_path(keyring, ".host-key"), [])
+    /// Generates a new key pair and saves it. The old one is discarded.
+    pub fn replace(file: impl Into<HostKeyFile>) -> Result<HostKey, HostFileError> {
+        HostKey::create(&file.into(), [])
     }
 
-    /// Moves the key pair next to the keyring out of the way, for the day that the node with this name returns.
+    /// Moves the key pair out of the way, for the day that the node with this name returns.
     ///
     /// # Errors
     /// If the file cannot be renamed.
-    pub fn set_aside(keyring: &Path, node: &str) -> io::Result<()> {
-        retry_while_held(|| fs::rename(sibling_path(keyring, ".host-key"), set_aside_path(keyring, node)))
+    pub fn set_aside(file: impl Into<HostKeyFile>, node: &str) -> io::Result<()> {
+        let file = file.into();
+        retry_while_held(|| fs::rename(file.path(), file.set_aside_path(node)))
     }
 
     /// Puts back the key pair that was [set aside](HostKey::set_aside) for this name. Returns false if there is none.
     ///
     /// # Errors
     /// If the file cannot be renamed.
-    pub fn restore(keyring: &Path, node: &str) -> Result<bool, HostFileError> {
-        let from = set_aside_path(keyring, node);
+    pub fn restore(file: impl Into<HostKeyFile>, node: &str) -> Result<bool, HostFileError> {
+        let file = file.into();
+        let from = file.set_aside_path(node);
         if !from.exists() {
             return Ok(false);
         }
-        retry_while_held(|| fs::rename(&from, sibling_path(keyring, ".host-key")))
+        retry_while_held(|| fs::rename(&from, file.path()))
             .and_then(|()| replace::sync_directory(replace::parent(&from)))
             .map_err(HostFileError::io("rename", &from))?;
         Ok(true)
     }
 
     /// Deletes the key pairs that are [set aside](HostKey::set_aside), except those of these names. Errors are ignored.
-    pub fn discard_set_aside<'a>(keyring: &Path, except: impl IntoIterator<Item = &'a str>) {
-        let kept: Vec<PathBuf> = except
-            .into_iter()
-            .map(|node| set_aside_path(keyring, node))
-            .collect();
-        let prefix = sibling_path(keyring, SET_ASIDE_SUFFIX);
-        let prefix = prefix.file_name().unwrap_or_default().as_encoded_bytes();
-
-        for entry in fs::read_dir(replace::parent(keyring))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let name = entry.file_name();
-            let is_kept = kept.iter().any(|path| path.file_name() == Some(&name));
-            if name.as_encoded_bytes().starts_with(prefix) && !is_kept {
-                let _ = fs::remove_file(entry.path());
+    pub fn discard_set_aside<'a>(file: impl Into<HostKeyFile>, except: impl IntoIterator<Item = &'a str>) {
+        let file = file.into();
+        let kept: Vec<PathBuf> = except.into_iter().map(|node| file.set_aside_path(node)).collect();
+        for path in file.set_aside_paths() {
+            if !kept.contains(&path) {
+                let _ = fs::remove_file(path);
             }
         }
     }
 
-    /// Generates a new key pair and saves it next to the keyring. This one is kept among its
-    /// [previous](HostKey::previous) key pairs.
-    pub fn renew(&self, keyring: &Path) -> Result<HostKey, HostFileError> {
+    /// Generates a new key pair and saves it. This one is kept among its [previous](HostKey::previous) key pairs.
+    pub fn renew(&self, file: impl Into<HostKeyFile>) -> Result<HostKey, HostFileError> {
         let previous = std::iter::once(self).chain(&self.previous).take(MAX_PREVIOUS);
-        HostKey::create(&sibling_path(keyring, ".host-key"), previous)
+        HostKey::create(&file.into(), previous)
     }
 
     /// This host's earlier key pairs, the newest first. They prove the renewal to hosts that were offline.
@@ -244,11 +226,12 @@ impl HostKey {
     }
 
     fn create<'k>(
-        path: &Path,
+        file: &HostKeyFile,
         previous: impl IntoIterator<Item = &'k HostKey>,
     ) -> Result<HostKey, HostFileError> {
         let mut secret = Zeroizing::new([0; X25519_KEY_LEN]);
-        getrandom::fill(&mut *secret).map_err(|error| HostFileError::io("make", path)(error.into()))?;
+        getrandom::fill(&mut *secret)
+            .map_err(|error| HostFileError::io("make", file.path())(error.into()))?;
 
         // The buffer has room for the whole text. Growing it would leave a copy of the secret in memory.
         let mut text = Zeroizing::new(String::with_capacity(MAX_FILE_LEN as usize));
@@ -263,9 +246,8 @@ impl HostKey {
             add(PREVIOUS_PREFIX, &**pair.secret);
         }
 
-        let pair =
-            HostKey::parse(text.as_bytes()).ok_or_else(|| HostFileError::NoPair { path: path.into() })?;
-        replace_bytes(path, Access::Owner, text.as_bytes())?;
+        let pair = HostKey::parse(text.as_bytes()).ok_or_else(|| file.no_pair())?;
+        file.write(text.as_bytes())?;
         Ok(pair)
     }
 
@@ -310,72 +292,10 @@ impl fmt::Debug for HostKey {
     }
 }
 
-/// An error reading or writing a host key file or known-hosts file. The errors never quote the file.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum HostFileError {
-    /// An I/O operation failed.
-    #[error("{action} {}: {source}", path.display())]
-    Io {
-        /// The operation that failed.
-        action: &'static str,
-        /// The path of the file.
-        path: PathBuf,
-        /// The I/O error.
-        source: io::Error,
-    },
-    /// The file holds no key pair.
-    #[error("{} does not contain a host key: delete the file, and the agent generates a new key at its next start", path.display())]
-    NoPair {
-        /// The path of the file.
-        path: PathBuf,
-    },
-    /// The file is not text, or is too large.
-    #[error("{} is not a valid known-hosts file: {reason}", path.display())]
-    NoList {
-        /// The path of the file.
-        path: PathBuf,
-        /// The reason, with the position.
-        reason: String,
-    },
-}
-
-impl HostFileError {
-    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::Io {
-            action,
-            path: path.into(),
-            source,
-        }
-    }
-}
-
-impl From<ReplaceError> for HostFileError {
-    fn from(error: ReplaceError) -> Self {
-        let ReplaceError { action, path, source } = error;
-        Self::Io { action, path, source }
-    }
-}
-
-/// The keyring's path with a suffix appended.
-pub(crate) fn sibling_path(keyring: &Path, suffix: &str) -> PathBuf {
-    let mut path = keyring.as_os_str().to_owned();
-    path.push(suffix);
-    path.into()
-}
-
-/// A node name may contain any character, so the file has its hash.
-fn set_aside_path(keyring: &Path, node: &str) -> PathBuf {
-    let hash = Sha256::digest(node)
-        .first_chunk()
-        .map_or(0, |bytes| u64::from_be_bytes(*bytes));
-    sibling_path(keyring, &format!("{SET_ASIDE_SUFFIX}{hash:016x}"))
-}
-
-const SET_ASIDE_SUFFIX: &str = ".host-key.former-";
-
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -403,12 +323,12 @@ mod tests {
         for damaged in ["", "x25519-secret:AAAA\n", &(text + &"#".repeat(5000))] {
             fs::write(&path, damaged).unwrap();
             let error = HostKey::open(&keyring).unwrap_err();
-            assert!(matches!(error, HostFileError::NoPair { .. }), "{error}");
+            assert_matches!(error, HostFileError::NoPair { .. }, "{error}");
             assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
         }
 
         let nowhere = HostKey::open(&dir.path().join("none/keyring")).unwrap_err();
-        assert!(matches!(nowhere, HostFileError::Io { .. }), "{nowhere}");
+        assert_matches!(nowhere, HostFileError::Io { .. }, "{nowhere}");
     }
 
     #[test]
@@ -516,9 +436,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("keyring.host-key", dir.path().join("keyring.host-key")).unwrap();
         let error = HostKey::open(&dir.path().join("keyring")).unwrap_err();
-        assert!(
-            matches!(error, HostFileError::Io { action: "read", .. }),
-            "{error}"
-        );
+        assert_matches!(error, HostFileError::Io { action: "read", .. }, "{error}");
     }
 }

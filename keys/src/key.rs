@@ -229,6 +229,18 @@ impl Fingerprint {
     }
 }
 
+impl From<u32> for Fingerprint {
+    fn from(number: u32) -> Fingerprint {
+        Fingerprint(number.to_be_bytes())
+    }
+}
+
+impl From<Fingerprint> for u32 {
+    fn from(fingerprint: Fingerprint) -> u32 {
+        u32::from_be_bytes(fingerprint.0)
+    }
+}
+
 impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:08x}", u32::from_be_bytes(self.0))

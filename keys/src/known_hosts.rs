@@ -16,7 +16,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::host::{HostFileError, HostId, sibling_path};
+use crate::host::HostId;
+use crate::host_error::HostFileError;
+use crate::replace::with_suffix;
 use crate::replace::{Access, replace_bytes, retry_while_held};
 use crate::text::Text;
 
@@ -54,7 +56,7 @@ pub struct KnownHost {
 impl KnownHosts {
     /// The path of the known-hosts file that belongs to a keyring file.
     pub fn path(keyring: &Path) -> PathBuf {
-        sibling_path(keyring, ".known-hosts")
+        with_suffix(keyring, ".known-hosts")
     }
 
     /// Loads the list. A missing file yields an empty list.
@@ -212,6 +214,8 @@ fn parse_host_line(line: &str) -> Option<(&str, KnownHost)> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn id(byte: u8) -> HostId {
@@ -285,10 +289,7 @@ mod tests {
             .unwrap()
             .set_len(MAX_FILE_LEN + 1)
             .unwrap();
-        assert!(matches!(
-            KnownHosts::load(&path),
-            Err(HostFileError::NoList { .. })
-        ));
+        assert_matches!(KnownHosts::load(&path), Err(HostFileError::NoList { .. }));
     }
 
     #[test]

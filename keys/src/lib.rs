@@ -55,6 +55,7 @@ pub mod access;
 mod cipher;
 pub mod file;
 mod host;
+mod host_error;
 mod key;
 mod known_hosts;
 pub mod packet;
@@ -66,12 +67,14 @@ pub mod stored;
 pub mod text;
 
 pub use cipher::{Cipher, NONCE_LEN, TAG_LEN};
-pub use host::{HostFileError, HostId, HostKey, NoHostId};
+pub use host::{HostId, HostKey, NoHostId};
+pub use host_error::HostFileError;
 pub use key::{Fingerprint, Key, KeyError};
 pub use known_hosts::{KnownHost, KnownHosts, MAX_HOSTS};
 pub use packet::{HEADROOM, MAX_STREAM_BLOCK, OVERHEAD, OpenError, STREAM_HEADER_LEN, SealError};
 pub use peers::{MAX_PEERS, PeerKeys};
 pub use ring::{HoldError, Keyring, MAX_KEYS, RingError};
+pub use stored::host_key_file::HostKeyFile;
 
 #[cfg(test)]
 mod testing;

@@ -89,6 +89,14 @@ const SHARED_MEMORY: &str = "/dev/shm";
 const CREATE: &str = "create a file in";
 const REPLACE: &str = "replace";
 
+/// When the directory is synced after a rename.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DirectorySync {
+    Now,
+    /// With the next change in that directory.
+    Later,
+}
+
 /// A complete new file that has not replaced the old one yet. Dropping this value removes the new file.
 #[derive(Debug)]
 pub struct Staged {
@@ -100,6 +108,7 @@ pub struct Staged {
     /// Why the new file lacks the ACL of the old one. This matters only after a rename: a write in place keeps the ACL.
     /// It is a string because `io::Error` is not `UnwindSafe`, which this public type must remain.
     acl_error: Option<String>,
+    directory_sync: DirectorySync,
 }
 
 impl Staged {
@@ -121,11 +130,12 @@ impl Staged {
             access,
             apart,
             acl_error,
+            directory_sync,
         } = self;
         let file = if apart {
             file
         } else {
-            match rename(file, &target, acl_error) {
+            match rename(file, &target, acl_error, directory_sync) {
                 Err((error, Some(file))) if error.allows_in_place() && target.is_file() => file,
                 result => return result.map_err(|(error, _)| error),
             }
@@ -142,7 +152,7 @@ impl Staged {
     /// Like [`Staged::commit`], but never overwrites a regular file in place.
     #[doc(hidden)]
     pub fn rename(self) -> Result<(), ReplaceError> {
-        rename(self.file, &self.target, self.acl_error).map_err(|(error, _)| error)
+        rename(self.file, &self.target, self.acl_error, self.directory_sync).map_err(|(error, _)| error)
     }
 
     /// Like [`Staged::rename`], but fails with [`ErrorKind::AlreadyExists`] instead of replacing a file.
@@ -157,7 +167,7 @@ impl Staged {
             Err(error) if is_missing() => error.path.persist(&self.target),
             result => result,
         };
-        rename_with(self.file, &self.target, persist).map_err(|(error, _)| error)
+        rename_with(self.file, &self.target, self.directory_sync, persist).map_err(|(error, _)| error)
     }
 }
 
@@ -167,13 +177,14 @@ fn rename(
     file: TempPath,
     target: &Path,
     acl_error: Option<String>,
+    directory_sync: DirectorySync,
 ) -> Result<(), (ReplaceError, Option<TempPath>)> {
     if is_device(target) {
         return device::write(&file, target)
             .map_err(|error| (ReplaceError::new("write", target)(error), None));
     }
 
-    rename_with(file, target, |file| file.persist(target))?;
+    rename_with(file, target, directory_sync, |file| file.persist(target))?;
     if let Some(error) = acl_error {
         tracing::warn!(
             target: "agent",
@@ -188,6 +199,7 @@ fn rename(
 fn rename_with(
     file: TempPath,
     target: &Path,
+    directory_sync: DirectorySync,
     persist: impl Fn(TempPath) -> Result<(), PathPersistError>,
 ) -> Result<(), (ReplaceError, Option<TempPath>)> {
     let mut kept = Some(file);
@@ -202,6 +214,8 @@ fn rename_with(
 
     let synced = if cfg!(windows) {
         flush_renamed(target).map_err(ReplaceError::new("sync", target))
+    } else if directory_sync == DirectorySync::Later {
+        Ok(())
     } else {
         let dir = parent(target);
         sync_directory(dir).map_err(ReplaceError::new("sync", dir))
@@ -286,14 +300,8 @@ fn stage_in(
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> Result<Staged, ReplaceError> {
     let rights = old.as_ref().map(fs::Metadata::permissions);
-    // With a letter and a digit, [`leftovers`] never takes the name for a word or a date.
-    let mut start = prefix(&target);
-    start.push("a0");
-    let mut new = tempfile::Builder::new()
-        .prefix(&start)
-        .rand_bytes(RANDOM - 2)
-        .make_in(dir, |new| create(new, access, rights.as_ref()))
-        .map_err(ReplaceError::new(CREATE, dir))?;
+    let mut new =
+        create_temporary(dir, &target, access, rights.as_ref()).map_err(ReplaceError::new(CREATE, dir))?;
 
     if access == Access::Owner {
         restrict(new.path()).map_err(ReplaceError::new("restrict access to", new.path()))?;
@@ -323,7 +331,34 @@ fn stage_in(
         access,
         apart: false,
         acl_error,
+        directory_sync: DirectorySync::Now,
     })
+}
+
+fn create_temporary(
+    dir: &Path,
+    target: &Path,
+    access: Access,
+    rights: Option<&fs::Permissions>,
+) -> io::Result<NamedTempFile> {
+    // With a letter and a digit, [`leftovers`] never takes the name for a word or a date.
+    let mut start = prefix(target);
+    start.push("a0");
+    tempfile::Builder::new()
+        .prefix(&start)
+        .rand_bytes(RANDOM - 2)
+        .make_in(dir, |new| create(new, access, rights))
+}
+
+/// Fails if the disk has no room for a file next to this one, or is read-only. Nothing is synced: a local file system
+/// reserves the space at the write. Blocks the thread.
+#[doc(hidden)]
+pub fn probe(path: &Path) -> io::Result<()> {
+    let target = destination(path)?;
+    if is_device(&target) {
+        return device::check(&target, Access::Owner);
+    }
+    create_temporary(parent(&target), &target, Access::Owner, None)?.write_all(b"\n")
 }
 
 #[cfg(target_os = "linux")]
@@ -404,6 +439,13 @@ fn give(file: &File, model: &fs::Metadata) {
 #[cfg(not(unix))]
 fn give(_: &File, _: &fs::Metadata) {}
 
+/// The path with a suffix appended to its last part.
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut path = path.as_os_str().to_owned();
+    path.push(suffix);
+    path.into()
+}
+
 /// Replaces a file with the output of `write`. If `path` is a symbolic link, its target is replaced. Blocks the thread.
 pub fn replace(
     path: &Path,
@@ -416,10 +458,38 @@ pub fn replace(
 /// Replaces a file with these bytes. The file is written in place if it cannot be renamed over, or if no file can be
 /// created in its directory. Blocks the thread. See [`Staged::commit`] for the state after a crash.
 pub fn replace_bytes(path: &Path, access: Access, bytes: &[u8]) -> Result<(), ReplaceError> {
+    replace_bytes_with(path, access, bytes, DirectorySync::Now)
+}
+
+/// Like [`replace_bytes`], but the rename is durable only after the next sync of the directory. Until then, a power cut
+/// leaves the old bytes or the new ones.
+#[doc(hidden)]
+pub fn replace_bytes_lazily(path: &Path, access: Access, bytes: &[u8]) -> Result<(), ReplaceError> {
+    // The target of a link may be in a directory that nobody else syncs.
+    let directory_sync = if path.is_symlink() {
+        DirectorySync::Now
+    } else {
+        DirectorySync::Later
+    };
+    replace_bytes_with(path, access, bytes, directory_sync)
+}
+
+fn replace_bytes_with(
+    path: &Path,
+    access: Access,
+    bytes: &[u8],
+    directory_sync: DirectorySync,
+) -> Result<(), ReplaceError> {
     let error = match stage(path, access, |file| file.write_all(bytes)) {
         Err(error) if error.allows_in_place() => error,
         Err(error) => return Err(error),
-        Ok(staged) => return staged.commit(),
+        Ok(staged) => {
+            return Staged {
+                directory_sync,
+                ..staged
+            }
+            .commit();
+        }
     };
     let target = destination(path).unwrap_or_else(|_| path.to_owned());
     if !target.is_file() {

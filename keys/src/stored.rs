@@ -8,8 +8,8 @@
 //! The keyring is encrypted with AES-256-GCM, under a key that HKDF-SHA256 (RFC 5869) derives from the configured one.
 //! The checksum distinguishes a corrupt file from one that was stored under another key.
 //!
-//! There are two copies. The first is written first and removed last, so it is never older than the second, and the
-//! first undamaged copy decides.
+//! There are two copies. The first is written first and removed last, so it has each change that was reported as stored,
+//! and the first undamaged copy decides.
 //!
 //! Key slots, as in LUKS, let a later primary key open the same keyring when it is configured. Each slot holds the
 //! derived key, encrypted under one such key. The slots have two files of their own, which older versions ignore:
@@ -17,6 +17,11 @@
 //! ```text
 //! the same header | 1 if exposed, or 0 | slots: fingerprint (8 hex digits), encrypted derived key | SHA-256
 //! ```
+//!
+//! The slot of a key that has been primary stays when that key is removed. An *installed slot*, for a key that has only been
+//! installed, is deleted with its key. Its first byte has the high bit set, so it matches no key in Fyrd 0.2.0.
+
+pub(crate) mod host_key_file;
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -26,8 +31,10 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::file::{self, MAX_FILE_LEN};
-use crate::replace::{Access, is_sharing_violation, replace_bytes, retry_while_held, sweep, sync_directory};
-use crate::{Fingerprint, Key, Keyring, NONCE_LEN, OVERHEAD};
+use crate::replace::{
+    Access, is_sharing_violation, replace_bytes_lazily, retry_while_held, sweep, sync_directory,
+};
+use crate::{Fingerprint, HostKeyFile, Key, Keyring, NONCE_LEN, OVERHEAD};
 
 /// The files of a stored keyring. All methods block the thread.
 #[derive(Clone, Debug)]
@@ -42,11 +49,19 @@ pub struct StorageKey {
     /// The header of all files. It names the key from which `derived` is derived.
     header: Vec<u8>,
     derived: Keyring,
-    /// The key slots, oldest first.
-    slots: Vec<[u8; SLOT_LEN]>,
+    /// The slots of primary keys, oldest first.
+    slots: Vec<Slot>,
+    /// The installed slots, without their mark.
+    installed: Vec<Slot>,
+    /// The primary key of the keyring that was last read or encrypted.
+    primary: Option<Fingerprint>,
+    /// The keys of that keyring. Only a key that is new gets an installed slot, because the others may have been replaced.
+    known: Vec<Fingerprint>,
     /// True if a key that opens the keyring was replaced manually, so that a thief may have it.
     pub is_exposed: bool,
 }
+
+type Slot = [u8; SLOT_LEN];
 
 /// The content of the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,7 +80,7 @@ pub enum Found {
     Keys {
         /// The keys.
         ring: Keyring,
-        /// The key for later changes. If the primary key is the configured one, it has no slots.
+        /// The key for later changes. If the primary key is the configured one, it has only installed slots.
         key: Box<StorageKey>,
         /// The content that the files must have from now on.
         content: Content,
@@ -111,6 +126,9 @@ impl StorageKey {
             header: [MAGIC, &[VERSION], configured.fingerprint().to_string().as_bytes()].concat(),
             derived: Keyring::new(configured.derive(b"fyrd stored keyring")),
             slots: Vec::new(),
+            installed: Vec::new(),
+            primary: None,
+            known: Vec::new(),
             is_exposed: false,
         }
     }
@@ -120,13 +138,36 @@ impl StorageKey {
         self.configured
     }
 
+    /// The fingerprint of the key from which this one is derived. It differs from the configured key if that has a slot.
+    pub fn stored_under(&self) -> String {
+        fingerprint_in(&self.header)
+    }
+
+    pub(crate) fn encrypt_host_key(&self, text: &[u8]) -> io::Result<Vec<u8>> {
+        seal(&self.derived, HOST_KEY_CONTEXT, text)
+    }
+
+    pub(crate) fn decrypt_host_key(&self, block: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+        open(&self.derived, HOST_KEY_CONTEXT, block)
+    }
+
     /// True if a start with this configured key opens the keyring.
     pub fn opens_with(&self, key: Fingerprint) -> bool {
+        self.always_opens_with(key) || self.installed.iter().any(|slot| is_slot_for(slot, key))
+    }
+
+    /// True if the keyring was first stored under this key, or has had it as its primary key.
+    pub fn was_primary(&self, key: Fingerprint) -> bool {
+        self.always_opens_with(key) || self.primary == Some(key)
+    }
+
+    /// True if this key opens the keyring even after its removal.
+    fn always_opens_with(&self, key: Fingerprint) -> bool {
         self.header.ends_with(key.to_string().as_bytes())
             || self.slots.iter().any(|slot| is_slot_for(slot, key))
     }
 
-    /// The content of the files for this keyring. Its primary key gets a slot.
+    /// The content of the files for this keyring. Its keys get slots.
     ///
     /// # Errors
     /// If the operating system provides no random numbers.
@@ -137,31 +178,56 @@ impl StorageKey {
     }
 
     fn content(&mut self, keyring: Vec<u8>, ring: &Keyring) -> io::Result<Content> {
-        let primary = ring.primary();
-        if !self.opens_with(primary.fingerprint()) {
-            let sealed = seal(
-                &slot_key(primary),
-                &self.header,
-                &self.derived.primary().to_wire(),
-            )?;
-            let slot = [primary.fingerprint().to_string().as_bytes(), &sealed].concat();
-            self.slots.extend(slot.first_chunk());
+        self.update_slots(ring)?;
+        if self.slots.is_empty() && self.installed.is_empty() {
+            return Ok(Content { keyring, slots: None });
         }
 
-        if self.slots.len() > SLOTS_MAX {
-            // The next start probably has the same configured key as this one.
-            self.slots
-                .remove(usize::from(is_slot_for(&self.slots[0], self.configured)));
-        }
-
-        let slots = [
+        let mut slots = [
             &self.header[..],
             &[self.is_exposed.into()],
             self.slots.as_flattened(),
         ]
         .concat();
-        let slots = (!self.slots.is_empty()).then(|| with_checksum(slots));
+        slots.extend(self.installed.iter().copied().flat_map(toggle_installed_mark));
+        let slots = Some(with_checksum(slots));
         Ok(Content { keyring, slots })
+    }
+
+    fn update_slots(&mut self, ring: &Keyring) -> io::Result<()> {
+        // A new primary key keeps its installed slot until the next change, so that `use` need not write the slots.
+        let primary = ring.primary().fingerprint();
+        if let Some(last) = self.primary.replace(primary) {
+            let used = self.installed.extract_if(.., |slot| is_slot_for(slot, last));
+            self.slots.extend(used);
+        }
+
+        let kept: Vec<Fingerprint> = keys_with_slots(ring).map(Key::fingerprint).collect();
+        self.installed
+            .retain(|slot| kept.iter().any(|key| is_slot_for(slot, *key)));
+
+        for key in keys_with_slots(ring) {
+            let is_old = key != ring.primary() && self.known.contains(&key.fingerprint());
+            if is_old || self.opens_with(key.fingerprint()) {
+                continue;
+            }
+            let sealed = seal(&slot_key(key), &self.header, &self.derived.primary().to_wire())?;
+            let slot = [key.fingerprint().to_string().as_bytes(), &sealed].concat();
+            if key == ring.primary() {
+                self.slots.extend(slot.first_chunk());
+            } else {
+                self.installed.extend(slot.first_chunk());
+            }
+        }
+
+        self.known = ring.keys().map(Key::fingerprint).collect();
+
+        while self.slots.len() > SLOTS_MAX {
+            // The next start probably has the same configured key as this one.
+            self.slots
+                .remove(usize::from(is_slot_for(&self.slots[0], self.configured)));
+        }
+        Ok(())
     }
 
     /// The key for the files with this header, if `configured` is the key that it names, or has a slot.
@@ -169,10 +235,14 @@ impl StorageKey {
         let mut key = StorageKey::derive(configured);
         if let Some((is_exposed, slots)) = slots.split_first() {
             key.is_exposed = *is_exposed != 0;
-            key.slots = slots.as_chunks().0.to_vec();
+            let (installed, lasting): (Vec<Slot>, _) =
+                slots.as_chunks().0.iter().partition(|slot| is_installed(slot));
+            key.slots = lasting;
+            key.installed = installed.into_iter().map(toggle_installed_mark).collect();
         }
         if key.header != header {
-            let slot = key.slots.iter().find(|slot| is_slot_for(slot, key.configured))?;
+            let mut slots = key.slots.iter().chain(&key.installed);
+            let slot = slots.find(|slot| is_slot_for(slot, key.configured))?;
             let derived = open(&slot_key(configured), header, &slot[FINGERPRINT_LEN..])?;
             key.derived = Keyring::new(Key::from_wire(&derived).ok()?);
             key.header = header.to_vec();
@@ -194,6 +264,12 @@ impl StoredKeyring {
         self.directory.join(".keyring-*").display().to_string()
     }
 
+    /// The path of the copy that is written first.
+    pub fn first_copy(&self) -> PathBuf {
+        let [first, _] = self.copies(KEYRING_FILE);
+        first
+    }
+
     /// The names of all files that a stored keyring can have.
     #[doc(hidden)]
     pub fn file_names() -> impl Iterator<Item = String> {
@@ -205,29 +281,37 @@ impl StoredKeyring {
         self.copies(KEYRING_FILE).iter().any(|copy| copy.exists())
     }
 
-    /// True if one of these keys opens the keyring; `None` if there is no undamaged copy. This writes nothing, so an agent
-    /// may be using the directory.
+    /// The fingerprints of the keys that open the keyring, oldest first, except for those with installed slots. This writes
+    /// nothing, so an agent may be using the directory.
     ///
     /// # Errors
     /// If a copy that may hold the newest keyring cannot be read.
-    pub fn opens_with_any(&self, keys: &Keyring) -> Result<Option<bool>, StoredError> {
+    pub fn opening_keys(&self) -> Result<Vec<String>, StoredError> {
         let content = self.read_first_intact(KEYRING_FILE, true)?;
-        let Some((header, block)) = content.as_deref().and_then(split) else {
-            return Ok(None);
+        let Some((header, _)) = content.as_deref().and_then(split) else {
+            return Ok(Vec::new());
         };
 
         let slots = self.read_first_intact(SLOTS_FILE, true)?;
-        let slots = slots_for(header, slots.as_deref());
-        let mut unlocked = keys
-            .keys()
-            .filter_map(|key| StorageKey::unlock(key, header, slots));
-        Ok(Some(
-            unlocked.any(|key| open(&key.derived, header, block).is_some()),
-        ))
+        let slots = slots_for(header, slots.as_deref()).get(1..).unwrap_or_default();
+        let slots = slots.as_chunks().0.iter().filter(|slot| !is_installed(slot));
+        let later = slots.map(|slot| slot[..FINGERPRINT_LEN].escape_ascii().to_string());
+        Ok([fingerprint_in(header)].into_iter().chain(later).collect())
+    }
+
+    /// The keyring and its storage key, if `configured` opens it. Like [`StoredKeyring::opening_keys`], this writes nothing.
+    ///
+    /// # Errors
+    /// If a copy that may hold the newest keyring cannot be read.
+    pub fn read(&self, configured: &Key) -> Result<Option<(StorageKey, Keyring)>, StoredError> {
+        let content = self.read_first_intact(KEYRING_FILE, true)?;
+        let slots = self.read_first_intact(SLOTS_FILE, true)?;
+        Ok(content.and_then(|content| decrypt(configured, &content, slots.as_deref())))
     }
 
     /// Reads the keyring, and removes temporary files that a crash has left. `configured` is `None` if no key is
-    /// configured.
+    /// configured. If it is the keyring's primary key, the files are re-encrypted, so that no removed key opens them.
+    /// A key with an installed slot becomes the primary key.
     ///
     /// # Errors
     /// If a key is configured, and a copy that may hold the newest keyring cannot be read.
@@ -239,8 +323,7 @@ impl StoredKeyring {
         let is_needed = configured.is_some();
         let content = self.read_first_intact(KEYRING_FILE, is_needed)?;
         let slots = self.read_first_intact(SLOTS_FILE, is_needed)?;
-        let Some(((header, block), content)) = content.as_deref().and_then(split).zip(content.as_ref())
-        else {
+        let Some(content) = content else {
             return Ok(if self.exists() {
                 Found::Damaged
             } else {
@@ -248,30 +331,27 @@ impl StoredKeyring {
             });
         };
 
-        let slots = slots_for(header, slots.as_deref());
-        let opened = configured.and_then(|configured| {
-            let key = StorageKey::unlock(configured, header, slots)?;
-            let ring = file::parse(&open(&key.derived, header, block)?, Path::new("")).ok()?;
-            Some((configured, key, ring))
-        });
-        let Some((configured, mut key, ring)) = opened else {
-            return Ok(Found::OtherKey(
-                header[HEADER_LEN - FINGERPRINT_LEN..].escape_ascii().to_string(),
-            ));
+        let opened = configured.and_then(|configured| decrypt(configured, &content, slots.as_deref()));
+        let Some((mut key, ring)) = opened else {
+            return Ok(Found::OtherKey(fingerprint_in(&content)));
         };
 
         let is_only_copy = !self
             .copies(KEYRING_FILE)
             .iter()
-            .all(|copy| has_content(copy, content));
-        if ring.primary() == configured {
-            key = StorageKey::derive(configured);
-        }
-        let content = if key.header == header {
-            key.content(content.clone(), &ring)?
-        } else {
+            .all(|copy| has_content(copy, &content));
+        let has_switched = key.primary != Some(ring.primary().fingerprint());
+        let mut content = if has_switched {
             key.encrypt(&ring)?
+        } else {
+            key.content(content, &ring)?
         };
+        if Some(ring.primary()) == configured
+            && let Some((new_key, new_content)) = self.re_encrypt(&key, &content, &ring)
+        {
+            key = new_key;
+            content = new_content;
+        }
 
         Ok(Found::Keys {
             ring,
@@ -279,6 +359,36 @@ impl StoredKeyring {
             content,
             is_only_copy,
         })
+    }
+
+    /// Stores the keyring and the host key under the keyring's primary key alone. After a crash, the keyring's first copy
+    /// decides which file has the host key. Returns `None` if the old files have to stay.
+    fn re_encrypt(
+        &self,
+        old: &StorageKey,
+        content: &Content,
+        ring: &Keyring,
+    ) -> Option<(StorageKey, Content)> {
+        let mut new = StorageKey::derive(ring.primary());
+        new.known = old.known.clone();
+        new.known
+            .retain(|key| old.was_primary(*key) || !old.opens_with(*key));
+        let host_key = HostKeyFile::in_snapshot(&self.directory, &new);
+        let content = if new.header == old.header {
+            new.installed = old.installed.clone();
+            new.content(content.keyring.clone(), ring).ok()?
+        } else {
+            let content = new.encrypt(ring).ok()?;
+            HostKeyFile::in_snapshot(&self.directory, old)
+                .copy_to(&host_key)
+                .ok()?;
+            self.store(&content).ok()?;
+            content
+        };
+
+        // After an error, the next start tries again.
+        let _ = HostKeyFile::delete_in_snapshot(&self.directory, Some(&host_key));
+        Some((new, content))
     }
 
     /// Writes each copy that does not have this content.
@@ -300,9 +410,7 @@ impl StoredKeyring {
             let Some(bytes) = bytes else {
                 return self.write(name, None);
             };
-            for copy in self.copies(name) {
-                replace_bytes(&copy, Access::Owner, bytes).map_err(|error| error.source)?;
-            }
+            self.replace(&self.copies(name), bytes)?;
         }
         Ok(())
     }
@@ -343,9 +451,9 @@ impl StoredKeyring {
     fn write(&self, name: &str, content: Option<&[u8]>) -> io::Result<()> {
         let copies = self.copies(name);
         if let Some(content) = content {
-            for copy in copies.iter().filter(|copy| !has_content(copy, content)) {
-                replace_bytes(copy, Access::Owner, content).map_err(|error| error.source)?;
-            }
+            let mut outdated = copies.to_vec();
+            outdated.retain(|copy| !has_content(copy, content));
+            self.replace(&outdated, content)?;
         } else {
             for copy in copies.iter().rev().filter(|copy| copy.exists()) {
                 retry_while_held(|| fs::remove_file(copy))?;
@@ -355,9 +463,62 @@ impl StoredKeyring {
         Ok(())
     }
 
+    /// Replaces these copies in turn. They share one sync of the directory.
+    fn replace(&self, copies: &[PathBuf], content: &[u8]) -> io::Result<()> {
+        if copies.is_empty() {
+            return Ok(());
+        }
+
+        let mut copies = copies.iter();
+        let replaced = copies.try_for_each(|copy| replace_bytes_lazily(copy, Access::Owner, content));
+        // The first copy must be durable even if the second has failed.
+        let synced = sync_directory(&self.directory);
+        replaced.map_err(|error| error.source).and(synced)
+    }
+
     fn copies(&self, name: &str) -> [PathBuf; 2] {
         copy_names(name).map(|copy| self.directory.join(copy))
     }
+}
+
+/// Opens an undamaged copy of the keyring, with the content of the slots' file.
+fn decrypt(configured: &Key, content: &[u8], slots: Option<&[u8]>) -> Option<(StorageKey, Keyring)> {
+    let (header, block) = split(content)?;
+    let mut key = StorageKey::unlock(configured, header, slots_for(header, slots))?;
+    let mut ring = file::parse(&open(&key.derived, header, block)?, Path::new("")).ok()?;
+    key.primary = Some(ring.primary().fingerprint());
+    key.known = ring.keys().map(Key::fingerprint).collect();
+
+    if !key.was_primary(key.configured) {
+        // After a crash, a slot can outlast its key.
+        if !keys_with_slots(&ring).any(|key| key == configured) {
+            return None;
+        }
+        // The cluster may have removed the stored primary key by now.
+        ring.use_key(configured).ok()?;
+    }
+    Some((key, ring))
+}
+
+/// While a key is held back, the others may be stolen, so only the primary key gets a slot.
+fn keys_with_slots(ring: &Keyring) -> impl Iterator<Item = &Key> {
+    let count = if ring.holds_back() { 1 } else { ring.len() };
+    ring.keys().take(count)
+}
+
+fn is_installed(slot: &Slot) -> bool {
+    slot[0] & INSTALLED_MARK != 0
+}
+
+fn toggle_installed_mark(mut slot: Slot) -> Slot {
+    slot[0] ^= INSTALLED_MARK;
+    slot
+}
+
+fn fingerprint_in(header: &[u8]) -> String {
+    header[HEADER_LEN - FINGERPRINT_LEN..HEADER_LEN]
+        .escape_ascii()
+        .to_string()
 }
 
 fn copy_names(name: &str) -> [String; 2] {
@@ -376,7 +537,7 @@ fn slot_key(key: &Key) -> Keyring {
     Keyring::new(key.derive(b"fyrd keyring slot"))
 }
 
-fn is_slot_for(slot: &[u8; SLOT_LEN], key: Fingerprint) -> bool {
+fn is_slot_for(slot: &Slot, key: Fingerprint) -> bool {
     slot.starts_with(key.to_string().as_bytes())
 }
 
@@ -435,6 +596,12 @@ const SLOTS_FILE: &str = ".keyring-slots";
 /// for almost three years of daily rotations, and keeps the file within [`MAX_FILE_LEN`].
 const SLOTS_MAX: usize = 1024;
 
+/// The bit that marks an installed slot in its file. No hexadecimal digit has it.
+const INSTALLED_MARK: u8 = 0x80;
+
+/// The associated data of an encrypted host key. It differs from each header, so neither file can stand in for the other.
+const HOST_KEY_CONTEXT: &[u8] = b"fyrd host key 1";
+
 const MAGIC: &[u8] = b"fyrdkeys";
 const VERSION: u8 = 1;
 const FINGERPRINT_LEN: usize = 8;
@@ -444,6 +611,8 @@ const CHECKSUM_LEN: usize = 32;
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::Cipher;
 
@@ -543,6 +712,89 @@ mod tests {
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
     }
 
+    /// Stores these keyrings in turn, under the configured key 0. The first key of each is its primary key.
+    fn store_rings(stored: &StoredKeyring, rings: &[&[u8]]) -> StorageKey {
+        let mut storage = StorageKey::derive(&key(0));
+        for keys in rings {
+            let ring = Keyring::from_keys(keys.iter().copied().map(key).collect()).unwrap();
+            stored.store(&storage.encrypt(&ring).unwrap()).unwrap();
+        }
+        storage
+    }
+
+    /// The keys of a start with this configured key; none if it does not open the keyring.
+    fn keys_at_start(stored: &StoredKeyring, configured: u8) -> Vec<u8> {
+        match stored.load(Some(&key(configured))).unwrap() {
+            Found::Keys { ring, .. } => ring.keys().map(|key| key.to_wire()[0]).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    #[test]
+    fn an_installed_key_opens_the_keyring_as_its_primary_key_until_it_is_removed() {
+        for (rings, expected) in [
+            (&[&[0, 1][..]][..], &[1, 0][..]),
+            (&[&[0, 1], &[1, 0]], &[1, 0]),
+            (&[&[0, 1], &[0]], &[]),
+            (&[&[0, 1], &[2]], &[]),
+            // A former primary key opens the keyring, but does not come back.
+            (&[&[0, 1], &[1, 0], &[0, 1]], &[0, 1]),
+            (&[&[0, 1], &[1, 0], &[2]], &[2]),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let stored = StoredKeyring::in_directory(directory.path());
+            store_rings(&stored, rings);
+            for _ in 0..2 {
+                assert_eq!(keys_at_start(&stored, 1), expected, "{rings:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_replaced_key_opens_nothing_after_a_start_with_the_current_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let stored = StoredKeyring::in_directory(directory.path());
+        store_rings(&stored, &[&[0, 1, 2], &[1, 0, 2]]);
+        for _ in 0..2 {
+            assert_eq!(keys_at_start(&stored, 1), [1, 0, 2]);
+        }
+
+        assert_eq!(keys_at_start(&stored, 0), [0u8; 0]);
+        assert_eq!(keys_at_start(&stored, 2)[0], 2);
+    }
+
+    #[test]
+    fn a_removed_key_opens_nothing_even_if_a_crash_has_left_its_slot() {
+        let directory = tempfile::tempdir().unwrap();
+        let stored = StoredKeyring::in_directory(directory.path());
+        let mut storage = store_rings(&stored, &[&[0, 1]]);
+        let removed = storage.encrypt(&Keyring::new(key(0))).unwrap();
+        assert_eq!(removed.slots, None);
+
+        stored.write(KEYRING_FILE, Some(&removed.keyring)).unwrap();
+        assert_eq!(keys_at_start(&stored, 1), [0u8; 0]);
+    }
+
+    #[test]
+    fn no_secondary_key_gets_a_slot_while_a_key_is_held_back() {
+        let mut ring = Keyring::from_keys(vec![key(0), key(1)]).unwrap();
+        ring.hold(key(2)).unwrap();
+        assert_eq!(StorageKey::derive(&key(0)).encrypt(&ring).unwrap().slots, None);
+    }
+
+    #[test]
+    fn a_switch_to_an_installed_key_leaves_the_slots_as_they_are() {
+        let directory = tempfile::tempdir().unwrap();
+        let stored = StoredKeyring::in_directory(directory.path());
+        let mut storage = store_rings(&stored, &[&[0, 1]]);
+        assert!(!storage.was_primary(key(1).fingerprint()));
+
+        let switched = Keyring::from_keys(vec![key(1), key(0)]).unwrap();
+        let slots = storage.encrypt(&switched).unwrap().slots.unwrap();
+        assert!(has_content(&stored.copies(SLOTS_FILE)[0], &slots));
+        assert!(storage.was_primary(key(1).fingerprint()));
+    }
+
     #[test]
     fn the_oldest_key_slots_are_evicted_except_for_the_configured_key() {
         let directory = tempfile::tempdir().unwrap();
@@ -588,7 +840,7 @@ mod tests {
                 .unwrap();
 
             let found = stored.load(Some(&key(0))).unwrap();
-            assert!(matches!(found, Found::Keys { key, .. } if key.is_exposed == is_exposed));
+            assert_matches!(found, Found::Keys { key, .. } if key.is_exposed == is_exposed);
             stored.delete().unwrap();
             assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
         }
@@ -605,12 +857,9 @@ mod tests {
             let load = |directory, key: Option<Key>| {
                 StoredKeyring::in_directory(Path::new(directory)).load(key.as_ref())
             };
-            assert!(matches!(
-                load("denied", Some(key(1))),
-                Err(StoredError::Denied(_))
-            ));
+            assert_matches!(load("denied", Some(key(1))), Err(StoredError::Denied(_)));
             assert!(load("denied", None).is_ok());
-            assert!(matches!(load("no-file", Some(key(1))), Ok(Found::Damaged)));
+            assert_matches!(load("no-file", Some(key(1))), Ok(Found::Damaged));
         });
     }
 
@@ -701,7 +950,7 @@ mod tests {
         }
 
         let found = StoredKeyring::in_directory(directory.path()).load(Some(&key(1)));
-        assert!(matches!(found, Ok(Found::Nothing)), "{found:?}");
+        assert_matches!(found, Ok(Found::Nothing));
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
     }
 
@@ -756,14 +1005,12 @@ mod tests {
             fs::write(second, content(1, 2)).unwrap();
 
             let found = stored.load(Some(&key(1)));
-            assert!(
-                matches!(
-                    found,
-                    Ok(Found::Keys {
-                        is_only_copy: true,
-                        ..
-                    })
-                ),
+            assert_matches!(
+                found,
+                Ok(Found::Keys {
+                    is_only_copy: true,
+                    ..
+                }),
                 "{program}: {found:?}"
             );
         }

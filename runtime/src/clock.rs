@@ -71,10 +71,10 @@ fn shift(at: Time, nanos: i64) -> Time {
 #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
 fn since_boot() -> Duration {
     use nix::time::{ClockId, clock_gettime};
-    #[cfg(target_vendor = "apple")]
-    const CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
-    #[cfg(not(target_vendor = "apple"))]
-    const CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
+    const CLOCK: ClockId = cfg_select! {
+        target_vendor = "apple" => ClockId::CLOCK_MONOTONIC,
+        _ => ClockId::CLOCK_BOOTTIME,
+    };
     clock_gettime(CLOCK).map_or_else(|_| since_start(), Duration::from)
 }
 

@@ -19,7 +19,7 @@ pub struct Instance {
     pub driver: Driver,
     /// Sends requests to the driver.
     pub handle: Handle,
-    /// The host keys; `None` without a keyring file or a key pair.
+    /// The host keys; `None` without a place for them, or without a key pair.
     pub hosts: Option<Arc<HostKeys>>,
     /// Resolves seeds, and joins the cluster through them.
     pub seed_joiner: SeedJoiner,
@@ -34,13 +34,8 @@ impl Instance {
         seed_port: u16,
         resolve_seed: Resolve,
     ) -> Result<Instance, Problem> {
-        // Read these first, because `Driver::new` moves the keyring and its path out of `config`.
-        let keyring_file = if config.endpoint.keyring.is_some() {
-            config.keyring_file.clone()
-        } else {
-            None
-        };
         let (driver, handle) = Driver::new(sockets, config)?;
+        let host_key_files = handle.key_store().host_key_files();
 
         let identity = Identity {
             name: &config.endpoint.node.name,
@@ -52,12 +47,12 @@ impl Instance {
             Some(watch) if !identity.former_names.is_empty() => Some(FormerNames {
                 names: identity.former_names.to_vec(),
                 snapshot: watch.status().path,
-                keyring_file: keyring_file.clone(),
+                host_key: host_key_files.map(|files| files.own.clone()),
             }),
             _ => None,
         };
         Ok(Instance {
-            hosts: keyring_file.and_then(|file| HostKeys::open(&file, identity, &handle)),
+            hosts: host_key_files.and_then(|files| HostKeys::open(files, identity, &handle)),
             seed_joiner: SeedJoiner {
                 driver: handle.clone(),
                 port: seed_port,

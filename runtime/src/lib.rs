@@ -11,6 +11,7 @@ pub mod go;
 pub mod host_keys;
 pub mod instance;
 pub mod key_recovery;
+pub mod keys;
 pub mod log_throttle;
 #[cfg(test)]
 mod logged;

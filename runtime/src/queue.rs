@@ -178,6 +178,11 @@ impl<T> Receiver<T> {
         self.release_capacity(item)
     }
 
+    /// Returns true if no item is waiting.
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
     /// Returns an item if one is waiting.
     pub fn try_recv(&mut self) -> Result<T, TryRecvError> {
         let item = self.items.try_recv()?;

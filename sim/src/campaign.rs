@@ -22,7 +22,7 @@ mod setup;
 mod theft;
 
 pub use encryption::encrypt;
-pub use plan::{HostPlan, Plan, Role, SitePlan, Theft, Trouble};
+pub use plan::{HostPlan, Role, SitePlan, Theft, Trouble, WorldPlan};
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -59,7 +59,7 @@ pub struct Outcome {
     /// The seed.
     pub seed: u64,
     /// The plan of the run.
-    pub plan: Plan,
+    pub plan: WorldPlan,
     /// The promises that were broken.
     pub findings: Vec<Finding>,
     /// The number of cases that the checkers have judged, by promise.
@@ -88,7 +88,7 @@ pub fn run_with_journal(seed: u64) -> Outcome {
 
 struct Run {
     seed: u64,
-    plan: Plan,
+    plan: WorldPlan,
     rng: Xoshiro256PlusPlus,
     world: World,
     watch: Watch,
@@ -109,9 +109,9 @@ impl Run {
     }
 
     /// Creates the run for a seed, after `change` has modified its plan.
-    fn with_plan(seed: u64, change: impl FnOnce(&mut Plan)) -> Self {
+    fn with_plan(seed: u64, change: impl FnOnce(&mut WorldPlan)) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let mut plan = Plan::draw(&mut rng);
+        let mut plan = WorldPlan::draw(&mut rng);
         change(&mut plan);
 
         let keys = Run::keys(plan.keys);
@@ -180,9 +180,7 @@ impl Run {
             findings: [self.watch.findings(), &self.findings].concat(),
             obligations: self.watch.obligations().clone(),
             exemptions: self.watch.exemptions,
-            journal: self
-                .journal
-                .map_or_else(Vec::new, |journal| journal.finish(&self.world)),
+            journal: self.journal.map_or_default(|journal| journal.finish(&self.world)),
             trace: self.world.trace(),
             lasted: self.world.now().since(Time::ZERO),
         }

@@ -2,7 +2,8 @@
 //!
 //! The node's commits wait in memory until a flush writes them to the disk, as they do in an agent. If output
 //! waits for the flush, it begins at once. Otherwise it begins 100 ms after the last flush. A crash loses the
-//! waiting commits. A flush that is under way at a crash may succeed or not.
+//! waiting commits. A flush that is under way at a crash may succeed or not. An optional commit begins no flush,
+//! unless the host's handlers have got one of its queries.
 
 mod contents;
 
@@ -73,6 +74,8 @@ struct Batch {
     commit: Commit,
     records: Vec<Record>,
     replaces_all: bool,
+    /// False if the batch only waits for the flush of a later one.
+    is_required: bool,
     /// The number of events that listeners had received at the time of the commit.
     delivered_events: usize,
 }
@@ -266,8 +269,15 @@ impl Store {
                 commit,
                 records: std::mem::take(&mut self.uncommitted),
                 replaces_all: std::mem::take(&mut self.replaces_all),
+                is_required: false,
                 delivered_events,
             });
+        }
+        if commit.is_optional {
+            return false;
+        }
+        if let Some(last) = self.waiting.back_mut() {
+            last.is_required = true;
         }
 
         if self.disk == Disk::Swift {
@@ -285,7 +295,7 @@ impl Store {
             net.now.max(self.last_flush + SNAPSHOT_FLUSH)
         };
         let is_planned = match self.flush_state {
-            FlushState::Idle => self.waiting.is_empty(),
+            FlushState::Idle => !self.waiting.iter().any(|batch| batch.is_required),
             FlushState::Due(due) => due <= at,
             FlushState::Flushing { .. } => true,
         };
@@ -358,6 +368,8 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::{World, WorldConfig};
     use fyrd_core::serf::{Answer, Command};
@@ -443,10 +455,7 @@ mod tests {
         assert!(!world.host(other).answers.contains_key(&join));
         assert!(world.run_until(ms(200), |world| world.host(other).answers.contains_key(&join)));
         let (_, answer) = &world.host(other).answers[&join];
-        assert!(
-            matches!(answer, Answer::Joined { contacted: 1, .. }),
-            "{answer:?}"
-        );
+        assert_matches!(answer, Answer::Joined { contacted: 1, .. });
     }
 
     #[test]

@@ -34,6 +34,8 @@ pub(crate) enum Step {
     /// The operator means the host to be in the cluster with this number.
     Moved(usize),
     SnapshotConverted(OldSnapshot),
+    /// The snapshot keeps its events, but no longer shows that the host has joined.
+    JoinForgotten,
     JoinCommand,
     EventCommand {
         name: String,

@@ -29,7 +29,7 @@ use super::{Disk, HostId, WorldConfig};
 use fyrd_core::addr::is_private;
 use fyrd_core::endpoint::{Addresses, Config, Endpoint, Link, LinkEvent, NatMode};
 use fyrd_core::envelope::{EncryptionStep, Envelope};
-use fyrd_core::node::memory::{Marks, Record};
+use fyrd_core::node::memory::{Marks, PersistedState, Record};
 use fyrd_core::node::{CommandId, Effect, GatewayLimits, Input, Node, NodeConfig, SiteSettings};
 use fyrd_core::serf::{
     Answer, Command, Event, MemberEventKind, MemberStatus, NoAnswer, QueryKey, QueryStatus, QueryUpdate,
@@ -61,6 +61,12 @@ pub struct Host {
     pub failed_joins: Vec<(Time, Option<Duration>)>,
     /// If this is set, the host answers every query at once with these bytes.
     pub responder: Option<Vec<u8>>,
+    /// Selects the queries that the host's handlers want; the others need not be stored. With `None`, the host stores all
+    /// commits, as the library does.
+    #[doc(hidden)]
+    pub handles: Option<fn(&Event) -> bool>,
+    /// True if the handlers have got an event since the last commit.
+    has_handled_event: bool,
     /// The address of the host's gateway, if no other host reaches the host. Takes effect at the next
     /// start.
     pub via: Option<SocketAddr>,
@@ -132,6 +138,8 @@ impl Host {
             lost_name: None,
             failed_joins: Vec::new(),
             responder: None,
+            handles: None,
+            has_handled_event: false,
             via: None,
             may_need_gateway: false,
             follows_addresses: false,
@@ -165,6 +173,12 @@ impl Host {
             stored_all_sent_state: true,
             snapshot_peers: Vec::new(),
         }
+    }
+
+    /// The state on the host's disk.
+    #[doc(hidden)]
+    pub fn snapshot(&self) -> PersistedState {
+        self.store.persisted_state()
     }
 
     /// Returns true if the event at this index was delivered, but not yet stored when the node stopped.
@@ -338,7 +352,7 @@ impl Host {
         self.create_endpoint(net, config, former);
         self.queue_events_until_joined(net);
         self.load_host_keys(net);
-        self.initial_marks = self.node().map(Node::marks).unwrap_or_default();
+        self.initial_marks = self.node().map_or_default(Node::marks);
 
         net.trace
             .note(net.now, "start", self.id.0, self.config.name.as_bytes());
@@ -479,7 +493,7 @@ impl Host {
         #[cfg(feature = "campaign")]
         self.log_command(net, id, &command);
         #[cfg(feature = "campaign")]
-        self.sent.note_command(self.clock(net), id, &command);
+        self.sent.note_command(net, self.clock(net), id, &command);
         self.call(net, |endpoint, now| endpoint.handle_command(now, id, command));
         self.drain_outputs(net);
         id
@@ -559,6 +573,7 @@ impl Host {
                 net.trace
                     .note(net.now, "event", self.id.0, format!("{event:?}").as_bytes());
                 self.trace_thresholds(net);
+                self.has_handled_event |= self.handles.is_some_and(|handles| handles(&event));
                 #[cfg(feature = "campaign")]
                 self.log_delivery(net, &event);
                 #[cfg(feature = "campaign")]
@@ -595,7 +610,9 @@ impl Host {
                 trace_record(net, self.id, &record);
                 self.store.note(record);
             }
-            Effect::Commit(commit) => {
+            Effect::Commit(mut commit) => {
+                let has_handled_event = std::mem::take(&mut self.has_handled_event);
+                commit.is_optional &= self.handles.is_some() && !has_handled_event;
                 // This can add to the events that the commit covers.
                 #[cfg(feature = "campaign")]
                 self.note_sent(net);

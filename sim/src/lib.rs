@@ -156,7 +156,7 @@ impl World {
 
     /// Takes the packets captured since the last call.
     pub fn tapped(&mut self) -> Vec<Tapped> {
-        self.net.tap.as_mut().map(std::mem::take).unwrap_or_default()
+        self.net.tap.as_mut().map_or_default(std::mem::take)
     }
 
     /// Gives a command to a host's node.
@@ -365,7 +365,7 @@ impl World {
             // The operating system accepts the connection, even if the process is frozen.
             let life = *life;
             let exchange = *exchange;
-            if self.hosts[from.0].transport.note_connected(life, exchange) {
+            if self.hosts[from.0].note_connected(&self.net, life, exchange) {
                 let result = Ok(Vec::new());
                 let ended = Arrival::Replied {
                     life,

@@ -172,7 +172,7 @@ impl Thief {
 
     fn query(&mut self, world: &World, op: &str, key: Option<&Key>, flags: u32) -> Vec<u8> {
         let host = world.host(self.host);
-        let key = key.map(Key::to_wire).unwrap_or_default();
+        let key = key.map_or_default(Key::to_wire);
         let clocks = world
             .hosts()
             .filter_map(|id| Some(world.host(id).node()?.marks().query));

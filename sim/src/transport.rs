@@ -12,6 +12,7 @@ use fyrd_core::endpoint::{Link, TunnelId};
 use fyrd_core::envelope::{Assembly, Received, Unreadable};
 use fyrd_core::node::{ExchangeId, StreamId};
 use fyrd_core::serf::Packet;
+use fyrd_core::time::Time;
 use fyrd_core::wire::guest::split_source;
 
 /// Counters for a host's packets.
@@ -60,12 +61,13 @@ impl Plaintext {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Exchange {
     pub to: SocketAddr,
+    pub dialled_at: Time,
     /// True if the other side has accepted the connection.
     pub is_connected: bool,
     /// Without a reply, the exchange ends when its message has been sent.
     pub expects_reply: bool,
     #[cfg(feature = "campaign")]
-    pub deadline: fyrd_core::time::Time,
+    pub deadline: Time,
 }
 
 /// Sends the packets of a host, and keeps the state that is needed to receive answers.
@@ -97,16 +99,11 @@ impl Transport {
         }
     }
 
-    /// Notes that the operating system of the other side has accepted a connection.
-    /// Returns true if the exchange ends with that.
-    pub fn note_connected(&mut self, life: u32, exchange: ExchangeId) -> bool {
-        if self.life != life {
-            return false;
-        }
-        self.exchanges.get_mut(&exchange).is_some_and(|exchange| {
-            exchange.is_connected = true;
-            !exchange.expects_reply
-        })
+    /// Notes that the operating system of the other side has accepted a connection. Returns the exchange if it is still open.
+    pub fn note_connected(&mut self, life: u32, exchange: ExchangeId) -> Option<Exchange> {
+        let exchange = self.exchanges.get_mut(&exchange).filter(|_| self.life == life)?;
+        exchange.is_connected = true;
+        Some(*exchange)
     }
 
     /// Drops all waiting packets and exchanges, as when the process exits.
@@ -186,6 +183,7 @@ impl Transport {
         self.counters.stream_bytes_sent += bytes.len() as u64;
         let begun = Exchange {
             to,
+            dialled_at: net.now,
             is_connected: false,
             expects_reply,
             #[cfg(feature = "campaign")]

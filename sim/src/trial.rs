@@ -448,11 +448,7 @@ impl<'a> Run<'a> {
     fn drain_broadcasts(&mut self) {
         let limit = self.world.now() + self.timeouts().spread;
         let is_busy = |world: &World, id: HostId| {
-            let lengths = world
-                .host(id)
-                .node()
-                .map(|node| node.lengths())
-                .unwrap_or_default();
+            let lengths = world.host(id).node().map_or_default(|node| node.lengths());
             lengths
                 .iter()
                 .any(|(table, len)| table.ends_with("broadcasts") && *len > 0)

@@ -1,21 +1,18 @@
 //! The encryption keys of the cluster.
 
-use std::collections::BTreeMap;
 use std::sync::PoisonError;
-use std::time::Duration;
 
-use fyrd_core::rotation::{Doubt, LIBRARY_REJOIN_WAIT};
-use fyrd_core::serf::keyring::{KeyBytes, KeyOp, KeyText};
-use fyrd_core::serf::{Answer, Command, KeyReport, MemberStatus};
+use fyrd_core::rotation::{
+    Cause, Doubts, KeyChoice, LIBRARY_REJOIN_WAIT, Objection, Progress, SingleStep, StepOptions, Stop, Verb,
+};
+use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
+use fyrd_core::serf::{Answer, Command, KeyReport};
 use fyrd_keys::Key;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{Node, Stopped};
-use fyrd_runtime::survey::KeyringReports;
+use fyrd_runtime::driver::Stopped;
+use fyrd_runtime::host_keys::lead::Rotation;
 
 use super::{Agent, Error};
-
-/// The interval at which a key change checks whether restarting members are back.
-const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Changes the keys of all live members.
 ///
@@ -25,8 +22,7 @@ const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that has left may be restarting, for two minutes after its leave or this agent's start. A step waits up to
 /// 30 s for it. [`Agent::force_leave`] ends the wait, and removes a member that is gone for good.
 ///
-/// Members that are down are not asked, so a step that could lock one out fails with [`Error::WouldLockOut`], and
-/// changes nothing.
+/// A step that could lock a member out fails, and changes nothing. The checks are those of `fyrd keys`.
 ///
 /// ```no_run
 /// # async fn run(agent: fyrd::Agent, old: fyrd::Key, new: fyrd::Key) -> Result<(), Box<dyn std::error::Error>> {
@@ -74,8 +70,7 @@ impl<'a> Keys<'a> {
         }
     }
 
-    /// Lets a step go on although it could lock out a member that is down or cannot store its keys, or although other
-    /// members refuse this agent's key.
+    /// Lets a step go on although it could lock out members, or although other members refuse this agent's key.
     #[must_use]
     pub fn force(self) -> Keys<'a> {
         Keys {
@@ -90,44 +85,26 @@ impl<'a> Keys<'a> {
     /// [`Error::Unconfirmed`] if some members have not confirmed the change. [`Error::Encryption`] if other members
     /// refuse this agent's key: the request would then reach only hosts with that key, which may have been excluded.
     pub async fn install(&self, key: &Key) -> Result<(), Error> {
-        self.wait_for_restarting_members().await?;
-        self.change(KeyOp::Install, key).await
+        self.change(Verb::Install, key).await
     }
 
     /// Makes all live members encrypt with this key. It must be installed.
     ///
     /// # Errors
-    /// Like [`install`](Keys::install). Also [`Error::WouldLockOut`] if a member has failed, cannot store its keys, or has
-    /// left and was not removed with [`Agent::force_leave`].
+    /// Like [`install`](Keys::install). Also [`Error::WouldLockOut`] if a member has failed, does not answer, cannot store its
+    /// keys, or has left and was not removed with [`Agent::force_leave`]. [`Error::Refused`] if a member lacks the key.
     pub async fn use_key(&self, key: &Key) -> Result<(), Error> {
-        self.wait_for_restarting_members().await?;
-        self.refuse_lockout(KeyOp::Use, key).await?;
-        self.change(KeyOp::Use, key).await
+        self.change(Verb::Use, key).await
     }
 
     /// Removes a key from all live members. It must no longer be their primary key.
     ///
     /// # Errors
     /// Like [`install`](Keys::install). Also [`Error::Refused`] if some members, but not all, still encrypt with the
-    /// key. Then no member has removed it. [`Error::WouldLockOut`] if a member has failed, or cannot store its keys.
+    /// key, or if they have no other key in common. [`Error::WouldLockOut`] if a member has failed, does not answer, or cannot
+    /// store its keys.
     pub async fn remove(&self, key: &Key) -> Result<(), Error> {
-        self.wait_for_restarting_members().await?;
-        self.refuse_lockout(KeyOp::Remove, key).await?;
-        // Members that encrypt with the key would refuse to remove it, and the remaining members could not read their
-        // messages any more.
-        let report = self.key_query(KeyOp::List, KeyBytes::default()).await?;
-        let writers = report.primary_keys.get(&KeyText(key.to_text()));
-        let writers = writers.copied().unwrap_or_default();
-        let members = report.nodes;
-        if writers > 0 && writers < members {
-            return Err(Error::Refused(format!(
-                "key {} is still the primary key on {writers} of {members} members; switch all members to another \
-                 key first",
-                key.fingerprint()
-            )));
-        }
-
-        self.change(KeyOp::Remove, key).await
+        self.change(Verb::Remove, key).await
     }
 
     /// Lists the keys of all live members.
@@ -135,7 +112,14 @@ impl<'a> Keys<'a> {
     /// # Errors
     /// Like [`install`](Keys::install).
     pub async fn list(&self) -> Result<Vec<ListedKey>, Error> {
-        let report = self.key_query(KeyOp::List, KeyBytes::default()).await?;
+        let list = Command::Keys {
+            op: KeyOp::List,
+            key: KeyBytes::default(),
+        };
+        let Answer::Keys(report) = self.agent.command(list).await? else {
+            return Err(Error::Stopped);
+        };
+        let report = confirmed(report)?;
         let keys = report.keys.iter().filter_map(|(text, members)| {
             Some(ListedKey {
                 // A text that is not a valid key is left out.
@@ -147,10 +131,8 @@ impl<'a> Keys<'a> {
         Ok(keys.collect())
     }
 
-    /// Waits for recently left members to return, unless an earlier step has already timed out on them.
-    async fn wait_for_restarting_members(&self) -> Result<(), Error> {
+    async fn change(&self, verb: Verb, key: &Key) -> Result<(), Error> {
         let agent = self.agent;
-        let start = clock::now();
         let awaited_before = || {
             agent
                 .0
@@ -158,108 +140,62 @@ impl<'a> Keys<'a> {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
-        let after = *awaited_before();
-        // A member that is missing since the start has no time, so only the first step waits for it.
-        let is_awaited = move |node: &Node| {
-            node.recently_left(clock::now())
-                .any(|name| node.since(name).unwrap_or_default() >= after)
+        let step = SingleStep {
+            verb,
+            key: KeyChoice::Key(key.clone()),
+            options: StepOptions {
+                is_forced: self.is_forced,
+                skip_left: self.skips_left,
+                is_serf_form: false,
+                waits_since: *awaited_before(),
+            },
         };
 
-        while clock::now() < start + LIBRARY_REJOIN_WAIT
-            && agent
-                .with_stop_reason(agent.0.driver.read(is_awaited).await)
-                .await?
-        {
-            // An error means that the agent has stopped, which the next read reports.
-            // Bare spawn: the task only sleeps.
-            let _ = agent
-                .0
-                .runtime
-                .spawn(async { tokio::time::sleep(RESTART_POLL_INTERVAL).await })
-                .await;
-        }
-
+        let start = clock::now();
+        let result = Rotation::run_single(&agent.0.driver, step, LIBRARY_REJOIN_WAIT).await;
         *awaited_before() = start;
-        Ok(())
-    }
 
-    /// Fails if using or removing this key could lock a member out.
-    async fn refuse_lockout(&self, op: KeyOp, key: &Key) -> Result<(), Error> {
-        let agent = self.agent;
-        let own = agent.with_stop_reason(agent.0.driver.keys().await).await?;
-        if self.is_forced || own.is_none() {
-            return Ok(());
-        }
-
-        let is_primary = own.is_some_and(|own| own.fingerprint == key.fingerprint());
-        let counts_left = op == KeyOp::Use && !is_primary && !self.skips_left;
-        let down = agent
-            .0
-            .driver
-            .read(move |node| members_down(node, counts_left))
-            .await;
-        let mut at_risk = agent.with_stop_reason(down).await?;
-
-        if at_risk.is_empty() && !is_primary {
-            let driver = agent.0.driver.clone();
-            // Bare spawn: the survey needs the runtime's timers, and its failure is returned.
-            let reports = agent
-                .0
-                .runtime
-                .spawn(async move { KeyringReports::collect(&driver).await });
-            let reports = agent.with_stop_reason(reports.await.map_err(|_| Stopped)).await?;
-            let unsaved = reports.unsaved.into_iter().chain(reports.cannot_save);
-            at_risk.extend(unsaved.map(|name| (name, Doubt::Unsaved.to_string())));
-        }
-        if at_risk.is_empty() {
-            Ok(())
-        } else {
-            Err(Error::WouldLockOut(at_risk))
-        }
-    }
-
-    async fn change(&self, op: KeyOp, key: &Key) -> Result<(), Error> {
-        let agent = self.agent;
-        let refused_by = agent
-            .0
-            .driver
-            .read(|node| node.key_refused_by().map(str::to_owned))
-            .await;
-        if let Some(name) = agent.with_stop_reason(refused_by).await?
-            && !self.is_forced
-        {
-            return Err(Error::Encryption(format!("{name} uses a different key")));
-        }
-        self.key_query(op, KeyBytes(key.to_wire())).await.map(drop)
-    }
-
-    async fn key_query(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Error> {
-        match self.agent.command(Command::Keys { op, key }).await? {
-            Answer::Keys(report) if report.errors > 0 || report.responses < report.nodes => {
-                Err(Error::Unconfirmed {
-                    confirmed: report.responses.saturating_sub(report.errors),
-                    members: report.nodes,
-                    reasons: report.messages,
-                })
-            }
-            Answer::Keys(report) => Ok(report),
+        match agent.with_stop_reason(result.map_err(|_| Stopped)).await? {
+            Progress::Stepped(Ok(result)) => confirmed(result.report).map(drop),
+            Progress::Stepped(Err(objection)) => Err(refusal(objection, key)),
+            Progress::Stopped(Stop {
+                cause: Cause::Invalid(reason),
+                ..
+            }) => Err(Error::Refused(reason)),
             _ => Err(Error::Stopped),
         }
     }
 }
 
-/// The members that a key change does not reach, although they may return, with their status.
-fn members_down(node: &Node, counts_left: bool) -> BTreeMap<String, String> {
-    let mut down = BTreeMap::new();
-    for member in node.members().into_iter().chain(node.unlisted_members()) {
-        if !matches!(member.status, MemberStatus::Alive | MemberStatus::Left) {
-            down.insert(member.name.to_string(), member.status.as_str().to_owned());
-        }
+/// Returns the report if all members have agreed.
+fn confirmed(report: KeyReport) -> Result<KeyReport, Error> {
+    if report.errors == 0 && report.responses >= report.nodes {
+        return Ok(report);
     }
-    if counts_left {
-        for name in node.left_without_exemption() {
-            down.insert(name.to_string(), MemberStatus::Left.as_str().to_owned());
+    Err(Error::Unconfirmed {
+        confirmed: report.responses.saturating_sub(report.errors),
+        members: report.nodes,
+        reasons: report.messages,
+    })
+}
+
+fn refusal(objection: Objection, key: &Key) -> Error {
+    let lockout = |doubts: Doubts| {
+        let reasons = doubts.into_iter().map(|(name, doubt)| (name, doubt.to_string()));
+        Error::WouldLockOut(reasons.collect())
+    };
+    match objection {
+        Objection::Unconfirmed(doubts) | Objection::Unsaved(doubts) | Objection::Offline(doubts) => {
+            lockout(doubts)
         }
+        Objection::LockedOut { .. } => Error::Encryption("other members use a different key".to_owned()),
+        Objection::Lacking { lacking, asked, .. } => Error::Refused(format!(
+            "{lacking} of {asked} members lack the new key, and would be locked out; install it again"
+        )),
+        Objection::StillPrimary { users, asked } => Error::Refused(format!(
+            "key {} is still the primary key on {users} of {asked} members; switch all members to another key first",
+            key.fingerprint()
+        )),
+        Objection::UnknownKey => Error::Refused(format!("no member has the key {}", key.fingerprint())),
     }
-    down
 }

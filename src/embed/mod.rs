@@ -56,8 +56,6 @@ struct Inner {
     /// dropped.
     joins: mpsc::UnboundedSender<JoinRequest>,
     has_left: AtomicBool,
-    /// The runtime of the agent's thread, for timers: the program may have none.
-    runtime: tokio::runtime::Handle,
     /// Key changes have waited for the members that left before this time.
     awaited_before: Mutex<Time>,
 }
@@ -83,7 +81,6 @@ impl Agent {
             view,
             joins,
             has_left: AtomicBool::new(false),
-            runtime: tokio::runtime::Handle::current(),
             awaited_before: Mutex::default(),
         }))
     }

@@ -7,6 +7,7 @@ mod boot;
 mod locked_out;
 mod plain_command;
 mod powershell;
+mod results;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -214,9 +215,8 @@ fn windows_linux_and_serf_members_interoperate() {
     }
     assert_events_reach_all(&all, "second");
 
-    // The agent is killed and started again, with its keyring, and joins from its snapshot. `info` answers
-    // once all handled events are stored.
-    w1.agent.info();
+    // The agent is killed and started again, with its keyring, and joins from its snapshot.
+    crate::support::restarts::flush(&w1.agent);
     wine.crash(&mut w1.agent);
     wait_for_statuses(
         &[&l1.agent],

@@ -401,6 +401,12 @@ impl Agent {
         self.builder.kind = kind;
     }
 
+    /// Stores the agent's present state by sending the event `flush`, which succeeds once it is in the snapshot.
+    #[track_caller]
+    pub fn flush_snapshot(&self) {
+        self.cli(&["event", "-coalesce=false", "flush"]).success();
+    }
+
     /// Waits until this Serf agent has flushed its clocks to the snapshot at `path`. Serf flushes only on an append at
     /// least half a second after the last flush, so this sends queries to cause appends.
     #[track_caller]
@@ -514,6 +520,11 @@ impl Agent {
     fn launch(&mut self) -> Result<(), EarlyExit> {
         let start = self.spawn();
         self.await_start(start)
+    }
+
+    /// Changes the launcher for the next start.
+    pub fn set_launcher(&mut self, launcher: &[String]) {
+        self.builder.launcher = launcher.to_vec();
     }
 
     /// Starts the process, and returns the length of the log before that.

@@ -32,6 +32,8 @@ pub mod tier;
 #[cfg(unix)]
 pub mod tree;
 #[cfg(unix)]
+pub mod users;
+#[cfg(unix)]
 pub mod wine;
 
 use std::collections::BTreeMap;

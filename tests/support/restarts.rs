@@ -23,14 +23,22 @@ pub fn stop(agent: &mut Agent, signal: &str) {
     agent.wait_for_exit();
 }
 
-/// Waits until the snapshot is up to date, because a crash may repeat the events of its last moments. `info` answers only
-/// when the clocks are on disk.
+/// Waits until the snapshot is up to date, because a crash may repeat the events of its last moments. An agent stores the
+/// Lamport time of its own query, and with it all earlier state.
 #[track_caller]
 pub fn flush(agent: &Agent) {
+    let parse = |time: &String| time.parse::<u64>().expect("a Lamport time");
+    let before = parse(&agent.info()["serf"]["query_time"]);
     agent
         .cli(&["query", "-no-ack", "-timeout=1ms", "flush"])
         .success();
-    agent.info();
+    until("the query is stored", || {
+        let info = agent.info();
+        let snapshot = info
+            .get("snapshot")
+            .filter(|snapshot| snapshot["state"] == "recording");
+        snapshot.is_none_or(|snapshot| parse(&snapshot["query_time"]) > before)
+    });
 }
 
 #[track_caller]

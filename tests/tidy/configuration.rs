@@ -68,7 +68,7 @@ The addresses in `retry_join` are called seeds. What a reload does with them dep
 - **If you replace all seeds** while the agent has other live members, it keeps the old ones until it restarts.
 
 If you remove the encryption key from the files, the agent keeps using it until it restarts. Until then, a reload does not
-move it to a later step of [turning on encryption](keys.md#encrypt-an-existing-cluster).
+move it to a later step of [turning on encryption](encryption.md#encrypt-an-existing-cluster).
 
 ## Errors and warnings
 

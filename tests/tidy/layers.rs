@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use crate::cycles::cycles;
 use crate::sources::{Place, Sources};
@@ -32,6 +33,7 @@ const ORDER: &[&str] = &[
     "fyrd_agent::templates",
     "fyrd_agent::checks",
     "fyrd_agent::events",
+    "fyrd_agent::results",
     "fyrd_agent::scripts",
     "fyrd_agent::listen",
     "fyrd_agent::go",
@@ -42,12 +44,14 @@ const ORDER: &[&str] = &[
     "fyrd_runtime::seeds",
     "fyrd_runtime::host_keys",
     "fyrd_runtime::driver",
+    "fyrd_runtime::keys",
     "fyrd_runtime::snapshot",
     "fyrd_runtime::members",
     "fyrd_runtime::address",
     "fyrd_runtime::go",
     "fyrd_core::endpoint",
     "fyrd_core::rotation",
+    "fyrd_core::result_poll",
     "fyrd_core::node",
     "fyrd_core::serf",
     "fyrd_core::swim",
@@ -58,12 +62,12 @@ const ORDER: &[&str] = &[
 
 #[test]
 fn no_modules_use_each_other_in_a_cycle() {
-    assert_eq!(cycles_in(&sources()), [""; 0]);
+    assert_eq!(cycles_in(&SOURCES), [""; 0]);
 }
 
 #[test]
 fn each_module_imports_only_from_lower_layers() {
-    let upward = upward_in(&sources());
+    let upward = upward_in(&SOURCES);
     assert!(upward.is_empty(), "{upward:#?}");
 }
 
@@ -127,13 +131,14 @@ fn planted_cycles_and_upward_imports_are_noticed() {
     );
 }
 
-fn sources() -> Sources {
+/// Parsing all crates takes seconds, so the tests share the result.
+static SOURCES: LazyLock<Sources> = LazyLock::new(|| {
     let mut sources = Sources::default();
     for (name, root) in CRATES {
         sources.add_crate(name, &Path::new(env!("CARGO_MANIFEST_DIR")).join(root));
     }
     sources
-}
+});
 
 /// Cycles of sibling modules.
 fn cycles_in(sources: &Sources) -> Vec<String> {

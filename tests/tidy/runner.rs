@@ -363,6 +363,7 @@ fn other_unix_sandbox() -> Sandbox {
     let sandbox = Sandbox::new("");
     sandbox.copy(&["tests/other_unix.sh", "tests/support/reuse_dependencies.sh"]);
     sandbox.write("git", "#!/bin/sh\nprintf '%s\\0' *.rs deleted.rs\n");
+    sandbox.write("tests/other_unix_readme.sh", "#!/bin/sh\n");
     sandbox.write("linux.rs", LINUX_ONLY);
     sandbox
 }

@@ -25,8 +25,9 @@ eventually both_alive a
 ask a keys rotate "$second" >/dev/null
 for version in 1 2 3; do ask a event -coalesce=false deploy $version >/dev/null; done
 eventually handled b 1
-has_events() { ask b info | grep -q 'event_time = 4'; }
-eventually has_events
+# One line has the clock in memory, and one the stored clock.
+has_stored_events() { [ "$(ask b info | grep -c 'event_time = 4')" = 2 ]; }
+eventually has_stored_events
 crash b
 touch go
 cp -a b b.kept
@@ -45,7 +46,9 @@ eventually handled b 3
 eventually both_alive b
 ask a event -coalesce=false deploy 4 >/dev/null
 eventually handled b 4
-! grep -E 'damaged|does not count|is unusable|left out|cannot be written' b.log || fail "$release finds fault with the snapshot"
+# 0.2.0 takes the results of the three events and the key history for damaged runs. It has just resumed the real ones.
+! grep -E 'damaged|does not count|is unusable|left out|cannot be written' b.log |
+    grep -v 'handler runs in the snapshot that are damaged: 4$' || fail "$release finds fault with the snapshot"
 ask b query -no-ack -timeout=1ms flush >/dev/null
 grep -q 'state = recording' <<<"$(ask b info)" || fail "$release does not record"
 crash b

@@ -69,6 +69,8 @@ struct Shared {
     changes: watch::Sender<u64>,
     /// True while the host is out of service because it boots.
     is_booting: Cell<bool>,
+    /// The entries for the required handlers that keep the host out of service.
+    unfinished_handlers: RefCell<Vec<String>>,
 }
 
 #[derive(Debug)]
@@ -119,6 +121,7 @@ impl Checks {
                 tags: RefCell::new(tags),
                 changes: watch::Sender::new(0),
                 is_booting: Cell::new(false),
+                unfinished_handlers: RefCell::default(),
             }),
             active: RefCell::default(),
             workers: RefCell::default(),
@@ -181,6 +184,23 @@ impl Checks {
     /// True while the host is out of service because it boots.
     pub(crate) fn is_booting(&self) -> bool {
         self.shared.is_booting.get()
+    }
+
+    /// Lists these entries for required handlers among the failing checks. Returns true if that is a change.
+    pub(crate) fn set_unfinished_handlers(&self, mut entries: Vec<String>) -> bool {
+        entries.sort_unstable();
+        entries.dedup();
+        let is_change = *self.shared.unfinished_handlers.borrow() != entries;
+        if is_change {
+            self.shared.unfinished_handlers.replace(entries);
+            self.shared.notify_change();
+        }
+        is_change
+    }
+
+    /// The entries for the required handlers that keep the host out of service.
+    pub(crate) fn unfinished_handlers(&self) -> Vec<String> {
+        self.shared.unfinished_handlers.borrow().clone()
     }
 
     /// Waits until each check has a result. After `max_wait`, checks without a result count as failing.
@@ -270,18 +290,21 @@ impl Checks {
         self.shared.tags.replace(tags.clone());
     }
 
-    /// True if nothing can make the host unready: there are no checks, and it is not booting.
+    /// True if nothing can make the host unready: there are no checks or unfinished handlers, and it is not booting.
     pub fn is_empty(&self) -> bool {
-        self.active.borrow().is_empty() && !self.is_booting()
+        self.active.borrow().is_empty()
+            && !self.is_booting()
+            && self.shared.unfinished_handlers.borrow().is_empty()
     }
 
-    /// The names of the checks that fail, in the order of the configuration, and [`BOOTING`] during a boot.
+    /// The names of the checks that fail, in the order of the configuration, the unfinished handlers, and [`BOOTING`] during a boot.
     pub fn failing(&self) -> Vec<String> {
         let active = self.active.borrow();
         let failing = active.iter().filter(|active| active.state() == State::Failing);
         let booting = self.is_booting().then(|| BOOTING.to_owned());
         failing
             .map(|active| active.spec.name.clone())
+            .chain(self.unfinished_handlers())
             .chain(booting)
             .collect()
     }

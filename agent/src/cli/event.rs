@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-use super::{Failure, Terminal, flags, rpc};
+use super::{Failure, Terminal, events, flags, rpc};
 use crate::rpc::stats;
 use crate::rpc::types::EventRequest;
 
@@ -13,11 +13,14 @@ pub(super) fn define() -> Command {
         .about("Send a user event to the cluster")
         .long_about(
             "Broadcast a user event, with an optional payload, to all members. Each member runs its matching \
-             event handlers. The command does not wait for them; use 'fyrd query' if you need responses.",
+             event handlers. With -wait, the command shows each host's result, and exits with 0 only if the \
+             event has succeeded everywhere.",
         )
         .after_help(
             "# Run the handlers for user:deploy, with v1.4.2 on their standard input\n\
-             fyrd event deploy v1.4.2",
+             fyrd event deploy v1.4.2\n\n\
+             # The same in a CI job, which fails unless all handlers succeed\n\
+             fyrd event -wait deploy v1.4.2",
         )
         .override_usage("event [options] name payload")
         .arg(flags::boolean(
@@ -25,6 +28,19 @@ pub(super) fn define() -> Command {
             "Let receivers coalesce events of this name that arrive in quick succession, and handle only the \
              last one. On by default; use -coalesce=false to deliver every event.",
         ))
+        .args([
+            flags::boolean(
+                "wait",
+                "Wait for the handlers on all hosts, and show their results.",
+            ),
+            flags::duration(
+                "timeout",
+                "10m",
+                "With -wait: how long to wait. The handlers keep running afterwards.",
+            ),
+            events::require_argument(),
+            flags::string("format", "text", "With -wait: the output format, text or json."),
+        ])
         .args(rpc::arguments())
 }
 
@@ -40,13 +56,22 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
     };
     let coalesce = flags.boolean("coalesce").unwrap_or(true);
+    let event = EventRequest {
+        coalesce,
+        name: name.clone(),
+        payload: rpc::payload(payload),
+    };
+    if flags.is_set("wait") {
+        return events::wait::run(terminal, &flags, event);
+    }
+    if flags.duration("timeout").is_some()
+        || flags.string("require").is_some()
+        || flags.string("format").is_some()
+    {
+        return Err(Failure::Usage(Some("-timeout, -require and -format need -wait.")));
+    }
 
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        let event = EventRequest {
-            coalesce,
-            name: name.clone(),
-            payload: rpc::payload(payload),
-        };
         client
             .event(event)
             .await

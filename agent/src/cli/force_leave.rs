@@ -35,7 +35,7 @@ pub(super) fn define() -> Command {
                 "failed-for",
                 "1h",
                 "Instead of one named member, select all members that failed at least this long ago, and \
-                 print their names. Do not use this on the smaller side of a network partition: that side \
+                 the hosts that are no longer listed but still block a key change. Print their names. Do not use this on the smaller side of a network partition: that side \
                  would stop counting the other members, so both sides would have a quorum.",
             ),
         ])
@@ -106,7 +106,9 @@ async fn no_effect_warning(client: &mut Client, name: &str) -> Option<String> {
         .await
         .ok()?;
     match members.all().find(|member| member.name == name) {
-        None => Some(format!("Warning: there is no member named '{name}'")),
+        None => Some(format!(
+            "Warning: there is no member named '{name}'. If such a host has blocked a key change, it no longer does"
+        )),
         Some(member) if member.status == "alive" => Some(format!(
             "Warning: '{name}' is alive, and remains a member as long as its agent is running"
         )),

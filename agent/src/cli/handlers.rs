@@ -200,6 +200,7 @@ async fn test_handler(
             coalesce: false,
             // A script that remembers the highest stamp must not skip real events after a test.
             origin: Origin {
+                id: Default::default(),
                 stamp: 0,
                 sender: Some(own_name.as_str().into()),
                 sent_at: now,
@@ -314,6 +315,8 @@ fn process(command: &str, variables: Vec<(String, String)>) -> Process {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -332,6 +335,6 @@ mod tests {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
         let result = run(&mut terminal, &["list".into(), "x".into()]);
-        assert!(matches!(result, Err(Failure::Usage(Some(_)))), "{result:?}");
+        assert_matches!(result, Err(Failure::Usage(Some(_))));
     }
 }

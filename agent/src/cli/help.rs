@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Run a cluster",
         &[
-            "agent", "members", "join", "leave", "event", "query", "keys", "keygen",
+            "agent", "members", "join", "leave", "event", "events", "query", "keys", "keygen",
         ],
     ),
     (
@@ -80,8 +80,7 @@ pub struct Flag {
 impl Page {
     /// Collects the documentation from a command's definition.
     pub fn of(command: &Command) -> Page {
-        let text =
-            |text: Option<&clap::builder::StyledStr>| text.map(ToString::to_string).unwrap_or_default();
+        let text = |text: Option<&clap::builder::StyledStr>| text.map_or_default(ToString::to_string);
         let lines = |text: String| text.lines().map(|line| line.replace('\t', "    ")).collect();
         let description = text(command.get_long_about().or(command.get_about()));
 
@@ -157,7 +156,7 @@ impl Flag {
     fn of(arg: &Arg) -> Flag {
         let takes_value = arg.get_value_parser().type_id() != std::any::TypeId::of::<bool>();
         let value = arg.get_value_names().and_then(|names| names.first());
-        let description = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        let description = arg.get_help().map_or_default(ToString::to_string);
         Flag {
             name: format!("-{}", arg.get_long().unwrap_or_default()),
             value: if takes_value {
@@ -229,7 +228,7 @@ pub(super) fn general_help(program: &str, commands: &[Command]) -> String {
         help.push_str(&format!("\n  {heading}:\n"));
         let find = |name: &&str| commands.iter().find(|command| command.get_name() == *name);
         for command in names.iter().filter_map(find) {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let about = command.get_about().map_or_default(ToString::to_string);
             help.push_str(&format!("    {:width$}    {about}\n", command.get_name()));
         }
     }

@@ -103,6 +103,8 @@ fn parse_known_flags(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const CHACHA: &str = "chacha20poly1305";
@@ -185,6 +187,6 @@ mod tests {
             keygen(&["-cipher=rot13"]),
             (Err(Failure::Error(problem.into())), String::new())
         );
-        assert!(matches!(keygen(&["-cipher"]).0, Err(Failure::Flags(_))));
+        assert_matches!(keygen(&["-cipher"]).0, Err(Failure::Flags(_)));
     }
 }

@@ -10,6 +10,7 @@ pub mod help;
 mod agent;
 mod drain;
 mod event;
+mod events;
 mod force_leave;
 mod from_serf;
 mod handlers;
@@ -21,6 +22,8 @@ mod leave;
 mod members;
 mod monitor;
 mod output;
+#[cfg(target_os = "linux")]
+mod own_arguments;
 mod owner;
 mod ping;
 mod process_list;
@@ -80,6 +83,10 @@ const SUBCOMMANDS: &[Subcommand] = &[
     Subcommand {
         define: event::define,
         run: event::run,
+    },
+    Subcommand {
+        define: events::define,
+        run: events::run,
     },
     Subcommand {
         define: force_leave::define,

@@ -339,6 +339,8 @@ impl<'a> JsonResult<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::rpc::types::PingProblem;
 
@@ -391,6 +393,6 @@ mod tests {
         assert_eq!(results, [result("reaped", "no-answer"), result("congested", "")]);
 
         let outcome = retest_alone(&mut results, async |_: &str, _| Err(ClientError::Closed)).await;
-        assert!(matches!(outcome, Err(ClientError::Closed)));
+        assert_matches!(outcome, Err(ClientError::Closed));
     }
 }

@@ -9,52 +9,31 @@ use crate::daemon::placeholder_key;
 /// The subcommands of `keys` whose argument is a key.
 const SUBCOMMANDS_WITH_KEY: [&[u8]; 4] = [b"install", b"use", b"remove", b"rotate"];
 
-/// Overwrites the secrets among the arguments of this process with asterisks. Call this after reading the arguments.
-/// Only Linux allows it.
-pub fn hide_secret_arguments() {
-    // Without a writable /proc/self/mem, the command works all the same.
-    #[cfg(target_os = "linux")]
-    let _ = overwrite_secrets();
-}
-
+/// Overwrites the secrets among the `arguments` of this process with asterisks, and warns if that fails. Only Linux allows
+/// it.
 #[cfg(target_os = "linux")]
-fn overwrite_secrets() -> Option<()> {
-    use std::fs;
-    use std::os::unix::fs::FileExt;
-    use zeroize::Zeroizing;
+pub fn hide_secret_arguments(arguments: &[OsString]) {
+    use std::io::Write;
 
-    let line = Zeroizing::new(fs::read("/proc/self/cmdline").ok()?);
-    let secrets = find_secrets(&line);
-    if secrets.is_empty() {
-        return None;
+    let words: Vec<&[u8]> = arguments.iter().map(|word| word.as_encoded_bytes()).collect();
+    let line = zeroize::Zeroizing::new(words.join(&0));
+    if find_secrets(&line).is_empty() {
+        return;
     }
 
-    // `arg_start` is field 48 in proc_pid_stat(5). Field 2, the name in parentheses, can contain anything.
-    let stat = fs::read("/proc/self/stat").ok()?;
-    let stat = String::from_utf8_lossy(&stat);
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-    let start: u64 = fields.nth(48 - 3)?.parse().ok()?;
-
-    // An emulator may report another address, and a write there would corrupt this process.
-    let memory = fs::File::options()
-        .read(true)
-        .write(true)
-        .open("/proc/self/mem")
-        .ok()?;
-    let mut found = Zeroizing::new(vec![0; line.len()]);
-    memory.read_exact_at(&mut found, start).ok()?;
-    if found != line {
-        return None;
+    if let Err(error) = super::own_arguments::overwrite(find_secrets) {
+        // Without stderr, the command works all the same.
+        let _ = writeln!(
+            std::io::stderr(),
+            "Warning: other users can read the key or token on this command line with ps: {error}. Pass it in a file or \
+             an environment variable"
+        );
     }
-
-    for secret in secrets {
-        let asterisks = vec![b'*'; secret.len()];
-        memory
-            .write_all_at(&asterisks, start + secret.start as u64)
-            .ok()?;
-    }
-    Some(())
 }
+
+/// Does nothing, because this system does not let a process overwrite its arguments.
+#[cfg(not(target_os = "linux"))]
+pub fn hide_secret_arguments(_arguments: &[OsString]) {}
 
 /// The arguments after `agent` on the command line of the process with this ID. A placeholder stands for each secret that
 /// the agent has overwritten.

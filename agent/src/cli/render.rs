@@ -107,7 +107,7 @@ fn show(terminal: &mut Terminal<'_>, flags: &Flags, template: &Path, view: &View
     let text = rendered.text;
     let Some(target) = flags.string("dry-run") else {
         // `payload` adds the line break at the end.
-        terminal.payload("", text.strip_suffix('\n').unwrap_or(&text).as_bytes());
+        terminal.payload("", text.trim_suffix('\n').as_bytes());
         return Ok(());
     };
 
@@ -118,7 +118,7 @@ fn show(terminal: &mut Terminal<'_>, flags: &Flags, template: &Path, view: &View
     };
     let diff = diff::unified((target, &old), (&name, &text));
     if !diff.is_empty() {
-        terminal.payload("", diff.strip_suffix('\n').unwrap_or(&diff).as_bytes());
+        terminal.payload("", diff.trim_suffix('\n').as_bytes());
     }
     Ok(())
 }

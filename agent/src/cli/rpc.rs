@@ -17,6 +17,8 @@ use super::flags::{self, Flags};
 use super::{Failure, Terminal, systemd, tilde};
 use crate::rpc::client::{Client, ClientError, DIAL_AND_WRITE_TIMEOUT};
 use crate::rpc::dial::{ADMIN_SOCKET, DEFAULT_ADDRESS, DialError, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX, dial};
+#[cfg(unix)]
+use crate::rpc::local_agent;
 use crate::rpc::stats::{self, Stats};
 use fyrd_runtime::problem::Problem;
 
@@ -50,8 +52,33 @@ pub(super) fn arguments() -> [Arg; 3] {
     .map(|arg| arg.help_heading(HEADING))
 }
 
+/// What a command exchanges with the agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Traffic {
+    Ordinary,
+    Keys,
+}
+
 /// Connects to the agent that the flags or the environment name, and runs `action` with the connection.
 pub(super) fn with_agent(
+    flags: &Flags,
+    terminal: &mut Terminal<'_>,
+    action: impl AsyncFnOnce(&mut Terminal<'_>, Client) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    with_agent_for(Traffic::Ordinary, flags, terminal, action)
+}
+
+/// Like [`with_agent`], for a command that sends or fetches keys. It refuses another user's agent at the default address.
+pub(super) fn with_trusted_agent(
+    flags: &Flags,
+    terminal: &mut Terminal<'_>,
+    action: impl AsyncFnOnce(&mut Terminal<'_>, Client) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    with_agent_for(Traffic::Keys, flags, terminal, action)
+}
+
+fn with_agent_for(
+    traffic: Traffic,
     flags: &Flags,
     terminal: &mut Terminal<'_>,
     action: impl AsyncFnOnce(&mut Terminal<'_>, Client) -> Result<(), Failure>,
@@ -62,12 +89,17 @@ pub(super) fn with_agent(
     tilde::check_paths(terminal, "rpc-addr", socket);
 
     // The box keeps the runtime from being compiled once for each command.
-    run_connected(flags, Box::new(|client| Box::pin(action(terminal, client))))
+    run_connected(
+        traffic,
+        flags,
+        Box::new(|client| Box::pin(action(terminal, client))),
+    )
 }
 
 type CommandFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
 
 fn run_connected<'a>(
+    traffic: Traffic,
     flags: &Flags,
     action: Box<dyn FnOnce(Client) -> CommandFuture<'a> + 'a>,
 ) -> Result<(), Failure> {
@@ -76,7 +108,7 @@ fn run_connected<'a>(
         .build()
         .map_err(|error| Failure::error(format!("Error starting the runtime: {error}")))?;
     let result = runtime.block_on(async {
-        let client = connect(flags)
+        let client = connect_for(traffic, flags)
             .await
             .map_err(failed("Error connecting to Serf agent"))?;
         action(client).await
@@ -87,10 +119,12 @@ fn run_connected<'a>(
 }
 
 pub(super) async fn connect(flags: &Flags) -> Result<Client, Problem> {
+    connect_for(Traffic::Ordinary, flags).await
+}
+
+async fn connect_for(traffic: Traffic, flags: &Flags) -> Result<Client, Problem> {
     let address = setting(flags, "rpc-addr", ["SERF_RPC_ADDR", "FYRD_RPC_ADDR"]);
-    let token = setting(flags, "rpc-auth", ["SERF_RPC_AUTH", "FYRD_RPC_AUTH"])
-        .map(Zeroizing::new)
-        .unwrap_or_default();
+    let token = setting(flags, "rpc-auth", ["SERF_RPC_AUTH", "FYRD_RPC_AUTH"]).map_or_default(Zeroizing::new);
     let timeout = match flags
         .duration("rpc-timeout")
         .map(|limit| u64::try_from(limit.nanos))
@@ -108,13 +142,11 @@ pub(super) async fn connect(flags: &Flags) -> Result<Client, Problem> {
     let is_default = address.is_none() && token.is_empty();
 
     let mut client = match address {
-        Some(address) => Client::connect(&dial_address(&address), timeout).await?,
+        Some(address) => connect_to(&dial_address(&address), timeout).await?,
         None => match dial(&format!("{UNIX_PREFIX}{socket}"), DIAL_AND_WRITE_TIMEOUT).await {
             Ok(stream) => Client::over(stream, timeout).await?,
             // The socket does not exist, or this user has no access to it.
-            Err(_) => Client::connect(DEFAULT_ADDRESS, timeout)
-                .await
-                .map_err(explain_default_address)?,
+            Err(_) => connect_to_default(traffic, timeout).await?,
         },
     };
 
@@ -127,6 +159,40 @@ pub(super) async fn connect(flags: &Flags) -> Result<Client, Problem> {
         let _ = client.auth(token.expose().to_owned().into()).await;
     }
     Ok(client)
+}
+
+async fn connect_to(address: &str, timeout: Option<Duration>) -> Result<Client, ClientError> {
+    #[cfg(unix)]
+    if !address.starts_with(UNIX_PREFIX) {
+        return Ok(local_agent::connect(address, timeout).await?.client);
+    }
+    Client::connect(address, timeout).await
+}
+
+#[cfg(unix)]
+async fn connect_to_default(traffic: Traffic, timeout: Option<Duration>) -> Result<Client, Problem> {
+    let connected = local_agent::connect(DEFAULT_ADDRESS, timeout).await;
+    let local_agent::Connected { client, owner } = connected.map_err(explain_default_address)?;
+    if traffic == Traffic::Ordinary || owner.is_some_and(local_agent::is_trusted_owner) {
+        return Ok(client);
+    }
+
+    let owner = match owner {
+        Some(uid) => format!("the user {}", crate::accounts::user_name(uid)),
+        None => "an unknown user".to_owned(),
+    };
+    Err(format!(
+        "the agent at {DEFAULT_ADDRESS} belongs to {owner}, so no key was sent or fetched. Pass your own agent's address \
+         with -rpc-addr, or -rpc-addr={DEFAULT_ADDRESS} if you trust this one"
+    )
+    .into())
+}
+
+/// Windows has no check of the agent's user, because a command may not be allowed to inspect the service's process.
+#[cfg(not(unix))]
+async fn connect_to_default(_: Traffic, timeout: Option<Duration>) -> Result<Client, Problem> {
+    let connected = Client::connect(DEFAULT_ADDRESS, timeout).await;
+    connected.map_err(explain_default_address)
 }
 
 /// Points to the service if it is down. An agent that is started by hand instead would have no key, and would take the
@@ -290,6 +356,8 @@ pub(super) fn key_values(words: &[String]) -> Result<BTreeMap<String, String>, F
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -314,7 +382,7 @@ mod tests {
         assert_eq!(wait("-wait=all"), Ok(Wait::All));
         assert_eq!(wait("-wait=2"), Ok(Wait::Count(2)));
         for wrong in ["-wait=0", "-wait=-1", "-wait=some"] {
-            assert!(matches!(wait(wrong), Err(Failure::Error(_))), "{wrong}");
+            assert_matches!(wait(wrong), Err(Failure::Error(_)), "{wrong}");
         }
 
         let set = |names: &[&str]| {

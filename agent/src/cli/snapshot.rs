@@ -6,8 +6,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use chrono::{DateTime, SecondsFormat, Utc};
 use clap::Command;
+use jiff::Timestamp;
 use serde::Serialize;
 
 use super::flags::{self, Flags};
@@ -259,7 +259,7 @@ impl Snapshot {
                 identity: format!("{:032x}", contents.identity),
                 schema: contents.schema,
                 bytes: contents.bytes,
-                written: contents.written.map(|at| format_utc(at.into())),
+                written: contents.written.and_then(|at| at.try_into().ok()).map(format_utc),
             }),
         })
     }
@@ -371,11 +371,11 @@ fn format_wall_time(time: Time) -> Option<String> {
         return None;
     }
     let nanos = i64::try_from(time.as_nanos()).ok()?;
-    Some(format_utc(DateTime::from_timestamp_nanos(nanos)))
+    Timestamp::from_nanosecond(nanos.into()).ok().map(format_utc)
 }
 
-fn format_utc(time: DateTime<Utc>) -> String {
-    time.to_rfc3339_opts(SecondsFormat::Secs, true)
+fn format_utc(time: Timestamp) -> String {
+    format!("{time:.0}")
 }
 
 /// The earliest time that counts as wall-clock time. Earlier times come from a node without a clock, and are relative
@@ -484,6 +484,8 @@ fn member_json(member: &MemberRecord) -> JsonMember<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn snapshot(words: &[&str]) -> (Result<(), Failure>, String, String) {
@@ -527,10 +529,7 @@ mod tests {
             snapshot(&["export", "-format=json", "x"]).0,
             Err(Failure::error(format))
         );
-        assert!(matches!(
-            snapshot(&["inspect", "-nosuch", "x"]).0,
-            Err(Failure::Flags(_))
-        ));
+        assert_matches!(snapshot(&["inspect", "-nosuch", "x"]).0, Err(Failure::Flags(_)));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Command;
+use fyrd_core::re2;
 use regex::Regex;
 
 use super::flags::{self, Flags};
@@ -96,7 +97,7 @@ impl Condition {
         if let Some(problem) = unknown_status_hint(&status) {
             return Err(Failure::error(format!("Error: -status={status}: {problem}")));
         }
-        let pattern = Regex::new(&format!("^(?:{status})$")).map_err(|_| {
+        let pattern = re2::whole(&status).map_err(|_| {
             Failure::error(format!("Error: -status={status}: not a valid regular expression"))
         })?;
 
@@ -202,6 +203,8 @@ async fn wait(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn condition(words: &[&str]) -> Result<Condition, Failure> {
@@ -216,10 +219,7 @@ mod tests {
         let either = condition(&["-name=a", "-status=left|failed", "-since=1000"]).unwrap();
         assert!(either.pattern.is_match("failed") && !either.pattern.is_match("alive"));
 
-        assert!(matches!(
-            condition(&["-status=alive"]),
-            Err(Failure::Usage(Some(_)))
-        ));
+        assert_matches!(condition(&["-status=alive"]), Err(Failure::Usage(Some(_))));
         for wrong in [
             "-status=alvie",
             "-status=(",
@@ -227,10 +227,7 @@ mod tests {
             "-since=-1",
             "-since=99999999999",
         ] {
-            assert!(
-                matches!(condition(&["-name=a", wrong]), Err(Failure::Error(_))),
-                "{wrong}"
-            );
+            assert_matches!(condition(&["-name=a", wrong]), Err(Failure::Error(_)), "{wrong}");
         }
     }
 }

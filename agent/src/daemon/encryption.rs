@@ -1,5 +1,5 @@
 //! Warnings and reload rules for the three steps of enabling encryption in a running cluster
-//! (docs/keys.md#encrypt-an-existing-cluster).
+//! (docs/encryption.md#encrypt-an-existing-cluster).
 //!
 //! At step 1 (`Decrypts`) the agent has a key but sends plaintext. At step 2 (`Encrypts`) it encrypts but
 //! still accepts plaintext. At step 3 (`Done`) it rejects plaintext.

@@ -1,7 +1,7 @@
 //! Processes the node's events. Member events and some user events are coalesced. All events are logged, and
 //! passed to the handlers and to the subscribers of streams.
 //!
-//! A user event's runs are *reserved* before coalescing, so that they can survive a restart.
+//! The runs for user events and departures are *reserved* before coalescing, so that they can survive a restart.
 //!
 //! See [`crate::events`] for the terms *run*, *job* and *departure*.
 
@@ -18,7 +18,7 @@ use super::status::profile_check::ProfileCheck;
 use super::status::service_log::OutOfServiceLog;
 use crate::events::coalesce::MemberCoalescer;
 use crate::events::filter;
-use crate::events::handlers::{Readiness, ReservedRuns, is_departure};
+use crate::events::handlers::{Readiness, ReservedDepartures, ReservedRuns, is_departure};
 use crate::events::hub::Subscription;
 use crate::events::user_coalesce::UserCoalescer;
 use fyrd_core::bounds;
@@ -49,6 +49,7 @@ const END_OF_TIME: Time = Time::from_nanos(u64::MAX);
 pub struct EventLoop {
     start: Instant,
     member_coalescer: MemberCoalescer,
+    reserved_departures: ReservedDepartures,
     user_coalescer: UserCoalescer<ReservedRuns>,
     /// The unfinished handler runs from before the restart, until they are queued again.
     stored_runs: Vec<(RunId, Arc<Run>)>,
@@ -62,11 +63,10 @@ impl EventLoop {
     pub fn new(profile: &SerfProfile, agent: Agent) -> EventLoop {
         let snapshot = agent.0.snapshot.as_ref();
         EventLoop {
-            stored_runs: snapshot
-                .map(|watch| agent.0.handlers.attach_snapshot(watch))
-                .unwrap_or_default(),
+            stored_runs: snapshot.map_or_default(|watch| agent.0.handlers.attach_snapshot(watch)),
             start: Instant::now(),
             member_coalescer: MemberCoalescer::new(profile.coalesce_period, profile.quiescent_period),
+            reserved_departures: ReservedDepartures::default(),
             user_coalescer: UserCoalescer::new(profile.user_coalesce_period, profile.user_quiescent_period),
             profile_check: ProfileCheck::default(),
             out_of_service_log: OutOfServiceLog::default(),
@@ -115,6 +115,10 @@ impl EventLoop {
                     handlers.confirm_coalescing_flushed();
                 }
                 _ = &mut finish => break,
+            }
+            // Each reservation rewrites all pending departures, so a burst gets only one.
+            if events.is_empty() {
+                self.reserve_departures();
             }
             self.dispatch_due_events(self.now()).await;
         }
@@ -197,12 +201,15 @@ impl EventLoop {
                     }
                 }
             }
-            _ => match self.respond_to_internal_query(&event) {
-                Some(answer) => {
+            _ => {
+                if let Some(answer) = self.respond_to_internal_query(&event) {
                     tokio::task::spawn_local(isolate_task("a status query", answer));
+                } else if let Some(answer) = self.agent.reporter().answer(&event) {
+                    tokio::task::spawn_local(isolate_task("a query for results", answer));
+                } else {
+                    self.dispatch(&event, ReservedRuns::default()).await;
                 }
-                None => self.dispatch(&event, ReservedRuns::default()).await,
-            },
+            }
         }
     }
 
@@ -220,9 +227,20 @@ impl EventLoop {
         )
     }
 
+    fn reserve_departures(&mut self) {
+        if let Some(departures) = self.member_coalescer.take_changed_departures() {
+            let handlers = &self.agent.0.handlers;
+            handlers.reserve_departures(&mut self.reserved_departures, departures);
+        }
+    }
+
     async fn dispatch_due_events(&mut self, now: Time) {
+        if self.member_coalescer.is_due(now) {
+            self.reserve_departures();
+        }
         for event in self.member_coalescer.poll_events(now) {
-            self.dispatch(&Arc::new(event), ReservedRuns::default()).await;
+            let reserved = self.reserved_departures.take(&event);
+            self.dispatch(&Arc::new(event), reserved).await;
         }
         for (event, reserved) in self.user_coalescer.poll_events(now) {
             self.dispatch(&event, reserved).await;
@@ -238,7 +256,19 @@ impl EventLoop {
                 Event::Query { .. } => handlers.handle_query(event, hub.has_subscribers()),
                 _ => handlers.handle(event, reserved).await,
             }
+            self.store_if_wanted(event);
             hub.publish(event);
+        }
+    }
+
+    /// Stores a query as seen if a handler or subscriber may get it, so that a crash does not repeat it.
+    fn store_if_wanted(&self, event: &Event) {
+        let agent = &self.agent.0;
+        let (Event::Query { .. }, Some(snapshot)) = (event, &agent.snapshot) else {
+            return;
+        };
+        if agent.event_hub.has_subscribers() || agent.handlers.has_filter_for(event) {
+            snapshot.require_write();
         }
     }
 }

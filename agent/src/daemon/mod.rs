@@ -13,6 +13,7 @@ mod encryption;
 mod event_loop;
 mod lifecycle;
 pub mod log;
+mod required_handlers;
 mod servers;
 mod setup;
 mod status;
@@ -38,6 +39,7 @@ use crate::checks::Checks;
 use crate::daemon::log::console::Console;
 use crate::events::handlers::Handlers;
 use crate::events::hub::Hub;
+use crate::results::Reporter;
 use crate::rpc::server::Limits;
 use crate::secret::Secret;
 use crate::status::Status;
@@ -127,6 +129,7 @@ impl AgentState {
             snapshot: self.snapshot.as_ref().map(Watch::status),
             checks: self.checks.reports(),
             is_booting: self.checks.is_booting(),
+            unfinished_handlers: self.checks.unfinished_handlers(),
         }
     }
 }
@@ -174,6 +177,14 @@ impl Agent {
             Err(reason) => error!(target: "agent", "failed to leave: {reason}"),
         }
         result
+    }
+
+    fn reporter(&self) -> Reporter {
+        Reporter {
+            driver: self.0.driver.clone(),
+            ledger: Rc::clone(self.0.handlers.ledger()),
+            has_snapshot: self.0.snapshot.is_some(),
+        }
     }
 
     /// True if this agent has left the cluster.

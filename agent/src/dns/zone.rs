@@ -49,7 +49,7 @@ impl Zone {
         let invalid = |why: &str| {
             Err(format!("invalid DNS zone {text:?}: {why}, as in fyrd or cluster.example.com").into())
         };
-        let bare = text.strip_suffix('.').unwrap_or(text);
+        let bare = text.trim_suffix('.');
         if bare.len() > ZONE_LEN_MAX {
             return invalid("it must have at most 128 characters");
         }

@@ -15,6 +15,9 @@ use fyrd_core::serf::MemberEventKind::{self, Failed, Join, Leave, Reap, Update};
 use fyrd_core::serf::{Event, Member};
 use fyrd_core::time::Time;
 
+/// The kinds of event that report a member as gone.
+pub(super) const DEPARTURES: [MemberEventKind; 3] = [Leave, Failed, Reap];
+
 /// Coalesces member events.
 #[derive(Debug)]
 pub struct MemberCoalescer {
@@ -24,6 +27,8 @@ pub struct MemberCoalescer {
     arrival_count: usize,
     /// The event that was delivered last for each member, until the member is reaped.
     delivered: HashMap<Arc<str>, DeliveredEvent>,
+    /// True if the pending departures have changed since [`MemberCoalescer::take_changed_departures`].
+    have_departures_changed: bool,
 }
 
 /// The latest event of a member, which waits for the end of the coalescing window.
@@ -93,6 +98,7 @@ impl MemberCoalescer {
             pending: HashMap::new(),
             arrival_count: 0,
             delivered: HashMap::new(),
+            have_departures_changed: false,
         }
     }
 
@@ -110,7 +116,9 @@ impl MemberCoalescer {
                 has_joined: kind == Join || (kind == Update && had_joined),
                 member: Arc::clone(member),
             };
-            self.pending.insert(Arc::clone(&member.name), event);
+            let replaced = self.pending.insert(Arc::clone(&member.name), event);
+            self.have_departures_changed |=
+                DEPARTURES.contains(&kind) || replaced.is_some_and(|old| DEPARTURES.contains(&old.kind));
         }
         self.window.record_event(now);
     }
@@ -120,26 +128,48 @@ impl MemberCoalescer {
         self.window.deadline()
     }
 
-    /// The events that are due: at most one of each kind, with all its members. Updates come last, because a member's
-    /// join must precede its update.
+    /// The departures that the end of the window would deliver now, if they have changed since the last call.
+    pub(crate) fn take_changed_departures(&mut self) -> Option<Vec<Event>> {
+        std::mem::take(&mut self.have_departures_changed)
+            .then(|| self.pending_events(|kind| DEPARTURES.contains(&kind)))
+    }
+
+    /// The events that are due: at most one of each kind, with all its members.
     pub(crate) fn poll_events(&mut self, now: Time) -> Vec<Event> {
         if !self.window.close_if_due(now) {
             return Vec::new();
         }
 
+        let events = self.pending_events(|_| true);
+        self.pending = HashMap::new();
+        for event in &events {
+            let Event::Member { kind, members } = event else {
+                continue;
+            };
+            for member in members {
+                if *kind == Reap {
+                    self.delivered.remove(&member.name);
+                } else {
+                    let delivered = DeliveredEvent::new(*kind, member);
+                    self.delivered.insert(Arc::clone(&member.name), delivered);
+                }
+            }
+        }
+        events
+    }
+
+    /// Merges the pending events of the wanted kinds. Updates come last, because a member's join must precede its update.
+    fn pending_events(&self, is_wanted: impl Fn(MemberEventKind) -> bool) -> Vec<Event> {
         let mut groups: Vec<(MemberEventKind, Vec<Arc<Member>>)> = Vec::new();
-        let mut pending: Vec<_> = std::mem::take(&mut self.pending).into_values().collect();
+        let mut pending: Vec<_> = self
+            .pending
+            .values()
+            .filter(|event| is_wanted(event.kind))
+            .collect();
         pending.sort_unstable_by_key(|event| event.arrival_index);
 
         for event in pending {
-            let name = &event.member.name;
-            for &kind in event.kinds_to_deliver(self.delivered.get(name).copied()) {
-                if kind == Reap {
-                    self.delivered.remove(name);
-                } else {
-                    let delivered = DeliveredEvent::new(kind, &event.member);
-                    self.delivered.insert(Arc::clone(name), delivered);
-                }
+            for &kind in event.kinds_to_deliver(self.delivered.get(&event.member.name).copied()) {
                 let member = Arc::clone(&event.member);
                 match groups.iter_mut().find(|(known, _)| *known == kind) {
                     Some((_, members)) => members.push(member),
@@ -153,6 +183,11 @@ impl MemberCoalescer {
             .into_iter()
             .map(|(kind, members)| Event::Member { kind, members })
             .collect()
+    }
+
+    /// Returns true if [`MemberCoalescer::poll_events`] would end the window.
+    pub(crate) fn is_due(&self, now: Time) -> bool {
+        self.next_deadline().is_some_and(|deadline| deadline <= now)
     }
 }
 

@@ -6,7 +6,6 @@ mod copies;
 mod header;
 mod listing;
 
-use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use fyrd_keys::replace::is_sharing_violation;
 use tokio::time::sleep;
+use tracing::info;
 
 use super::filter::EventFilter;
 use super::rule::DefinitionError;
@@ -39,6 +39,11 @@ const WRITE_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The maximum number of times that the agent waits [`WRITE_SETTLE_TIME`] for a file that keeps changing.
 pub(super) const MAX_SETTLE_WAITS: u32 = 10;
 
+/// How long a handler is kept, and its runs wait, while its file is missing or cannot run.
+pub(super) const MISSING_FILE_GRACE: Duration = Duration::from_secs(10);
+
+pub(super) const MISSING_FILE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// How long a scan or a run waits for files that another program holds exclusively.
 const HELD_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -51,9 +56,8 @@ pub struct HandlerDirectory {
     pub handlers: Vec<HandlerSpec>,
     /// The files that look like handlers but cannot run.
     pub ignored: Vec<IgnoredFile>,
-    /// The executables, handlers or not. Sorted. Omits documentation, and files that were deleted or made non-executable
-    /// during the scan.
-    pub executables: Vec<PathBuf>,
+    /// The executables that name no event. Sorted.
+    pub retired: Vec<PathBuf>,
     /// The number of files of any kind, on which the cost of a scan depends.
     pub file_count: usize,
     /// True if an executable changed a moment ago, and may not be complete.
@@ -104,6 +108,13 @@ impl IgnoredFile {
                 _ => Cause::Invalid,
             },
         }
+    }
+
+    fn is_just_emptied(&self) -> bool {
+        fs::metadata(&self.path).is_ok_and(|metadata| {
+            let is_recent = time_since_change(&metadata).is_some_and(|age| age < MISSING_FILE_GRACE);
+            is_recent && metadata.len() == 0 && is_executable(&self.path, &metadata)
+        })
     }
 
     /// True if this is the handler's file or directory, and the handler may still be valid.
@@ -166,61 +177,79 @@ impl HandlerDirectory {
         files.sort();
 
         headers.begin_scan();
-        let mut missing = HashSet::new();
         for path in files {
-            let read = read_file(path, headers);
-            if may_have_gone(&read) {
-                missing.insert(path);
-            }
-            match read {
+            match read_file(path, headers) {
                 Ok(handler) => found.handlers.extend(handler),
-                Err(reason) => found.ignored.push(IgnoredFile::new(path.clone(), &reason)),
+                Err(reason) => {
+                    if matches!(reason, IgnoreReason::NoEvent) {
+                        found.retired.push(path.clone());
+                    }
+                    found.ignored.push(IgnoredFile::new(path.clone(), &reason));
+                }
             }
         }
-        let remaining = executables.iter().filter(|path| !missing.contains(path));
-        found.executables = remaining.cloned().collect();
         found
     }
 }
 
-/// True for the results of reading a file that was removed, or made non-executable, after the listing.
-fn may_have_gone(read: &Result<Option<HandlerSpec>, IgnoreReason>) -> bool {
-    match read {
-        Ok(None) | Err(IgnoreReason::NotExecutable(_)) => true,
-        Err(IgnoreReason::Unreadable(error)) => is_absent(error),
-        _ => false,
+/// Gives an executable that has just been emptied the grace period of a missing file. Call this before the agent starts:
+/// without that handler, it would drop the handler's stored runs and missed events.
+pub(crate) async fn wait_for_emptied_files(directory: &Path) {
+    let deadline = Instant::now() + MISSING_FILE_GRACE;
+    let mut has_waited = false;
+    while Instant::now() < deadline
+        && let Ok(found) = HandlerDirectory::read(directory)
+    {
+        match found.ignored.iter().find(|file| file.is_just_emptied()) {
+            Some(file) if !has_waited => {
+                let path = file.path.display();
+                info!(target: "agent", "The handler {path} is empty; waiting up to {MISSING_FILE_GRACE:?} for it");
+            }
+            Some(_) => {}
+            None if has_waited && found.is_changing => {}
+            None => return,
+        }
+        has_waited = true;
+        sleep(MISSING_FILE_POLL_INTERVAL).await;
     }
 }
 
-/// Waits until a file has not changed for a moment, because a program may still be writing it. Returns false if the
-/// file is gone or not executable. After any other error, the run goes ahead and reports its own result.
-pub(super) async fn wait_until_written(file: &Path) -> bool {
+/// What a handler's file holds when a run is about to start.
+pub(super) enum CurrentFile {
+    Handler(Box<HandlerSpec>),
+    /// It is gone or cannot run, which a deployment may be about to correct.
+    Unusable,
+    /// It names no event any more.
+    Retired,
+}
+
+/// Reads the file of the handler `known` once it is written. If it cannot be read, the run goes ahead with `known`, and
+/// reports its own result.
+pub(super) async fn current_file(file: &Path, known: &HandlerSpec) -> CurrentFile {
+    wait_until_written(file).await;
+
+    let path = file.to_owned();
+    let read = blocking::run(move || read_file(&path, &mut HeaderCache::default())).await;
+    match read.unwrap_or_else(|error| Err(IgnoreReason::Unreadable(error))) {
+        Ok(Some(handler)) => CurrentFile::Handler(Box::new(handler)),
+        Err(IgnoreReason::NoEvent) => CurrentFile::Retired,
+        Err(IgnoreReason::Unreadable(error)) if Cause::of(&error) != Cause::Invalid => {
+            CurrentFile::Handler(Box::new(known.clone()))
+        }
+        _ => CurrentFile::Unusable,
+    }
+}
+
+/// Waits until an executable has not changed for a moment, because a program may still be writing it.
+async fn wait_until_written(file: &Path) {
     for _ in 0..MAX_SETTLE_WAITS {
         let path = file.to_owned();
-        let metadata = match blocking::run(move || metadata_once_free(&path)).await.flatten() {
-            Ok(metadata) if is_executable(file, &metadata) => metadata,
-            Ok(_) => return false,
-            Err(error) => return !is_absent(&error),
-        };
-        match time_since_change(&metadata) {
+        let metadata = blocking::run(move || metadata_once_free(&path)).await.flatten();
+        let executable = metadata.ok().filter(|metadata| is_executable(file, metadata));
+        match executable.as_ref().and_then(time_since_change) {
             Some(age) if age < WRITE_SETTLE_TIME => sleep(WRITE_SETTLE_TIME - age).await,
             _ => break,
         }
-    }
-    true
-}
-
-/// The handler that a scan would make of the file of `known` now, if any. If the file cannot be read, that is
-/// `known` itself.
-pub(super) async fn reread_handler(file: &Path, known: &HandlerSpec) -> Option<HandlerSpec> {
-    let path = file.to_owned();
-    let read = blocking::run(move || {
-        read_file(&path, &mut HeaderCache::default()).map_err(|reason| IgnoredFile::new(path, &reason).cause)
-    });
-    match read.await {
-        Ok(Ok(handler)) => handler,
-        Ok(Err(Cause::Invalid)) => None,
-        Ok(Err(Cause::ReadError | Cause::Held)) | Err(_) => Some(known.clone()),
     }
 }
 
@@ -260,17 +289,16 @@ fn time_since_change(metadata: &fs::Metadata) -> Option<Duration> {
 
 /// The time of a file's last change. This is the inode's change time (ctime), because a copied file can keep
 /// the old modification time of its contents.
-#[cfg(unix)]
 fn change_time(metadata: &fs::Metadata) -> Option<SystemTime> {
-    use std::os::unix::fs::MetadataExt;
-    let seconds = Duration::from_secs(metadata.ctime().try_into().ok()?);
-    let nanos = Duration::from_nanos(metadata.ctime_nsec().try_into().ok()?);
-    SystemTime::UNIX_EPOCH.checked_add(seconds + nanos)
-}
-
-#[cfg(not(unix))]
-fn change_time(metadata: &fs::Metadata) -> Option<SystemTime> {
-    metadata.modified().ok()
+    cfg_select! {
+        unix => {
+            use std::os::unix::fs::MetadataExt;
+            let seconds = Duration::from_secs(metadata.ctime().try_into().ok()?);
+            let nanos = Duration::from_nanos(metadata.ctime_nsec().try_into().ok()?);
+            SystemTime::UNIX_EPOCH.checked_add(seconds + nanos)
+        }
+        _ => metadata.modified().ok(),
+    }
 }
 
 /// The reason why a file is ignored.
@@ -285,6 +313,8 @@ enum IgnoreReason {
         )
     )]
     NotExecutable(String),
+    #[error("it is empty")]
+    Empty,
     #[cfg(unix)]
     #[error(
         "it is writable by its group or by others, who could make the agent run anything: chmod go-w {0}"
@@ -364,6 +394,11 @@ fn read_file(path: &Path, headers: &mut HeaderCache) -> Result<Option<HandlerSpe
         } else {
             Ok(None)
         };
+    }
+
+    // A download empties the file first. It would then run without its conditions.
+    if metadata.len() == 0 && !is_documentation(path) {
+        return Err(IgnoreReason::Empty);
     }
 
     result.map_err(IgnoreReason::InvalidHeader)?;
@@ -661,7 +696,7 @@ mod tests {
     fn executables_beyond_the_limit_are_skipped_and_reported() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        write_file(directory, "user", 0o755, "");
+        write_file(directory, "user", 0o755, "#!/bin/sh\n");
         for number in 0..HANDLER_FILES_MAX {
             write_file(directory, &format!("{number}.txt"), 0o755, "");
         }
@@ -674,7 +709,7 @@ mod tests {
     fn handler_that_belongs_to_another_user_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        write_file(directory, "user", 0o755, "");
+        write_file(directory, "user", 0o755, "#!/bin/sh\n");
         // Only root can give a file away.
         if std::os::unix::fs::chown(directory.join("user"), Some(54321), None).is_err() {
             return;
@@ -688,37 +723,51 @@ mod tests {
     async fn directory_counts_as_changing_only_just_after_an_executable_is_written() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        write_file(directory, "hooks/user", 0o755, "");
+        write_file(directory, "hooks/user", 0o755, "#!/bin/sh\n");
         let file = directory.join("hooks/user");
-        assert!(wait_until_written(&file).await);
+        wait_until_written(&file).await;
         write_file(directory, "hooks/run.log", 0o644, "");
         assert!(!HandlerDirectory::read(directory).unwrap().is_changing);
 
-        write_file(directory, "hooks/query", 0o755, "");
+        write_file(directory, "hooks/query", 0o755, "#!/bin/sh\n");
         assert!(HandlerDirectory::read(directory).unwrap().is_changing);
-
-        fs::remove_file(&file).unwrap();
-        assert!(!wait_until_written(&file).await);
     }
 
-    /// It would otherwise pass for an executable that is no longer a handler, which gets no grace period.
+    /// Only such a file gets no grace period.
     #[test]
-    fn file_that_goes_during_the_scan_is_not_among_the_executables() {
+    fn only_a_valid_executable_without_an_event_is_retired() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         for name in ["user", "query", "no-event"] {
-            write_file(directory, name, 0o755, "");
+            write_file(directory, name, 0o755, "#!/bin/sh\n");
         }
+        write_file(directory, "unsafe", 0o777, "#!/bin/sh\n");
         let listing = Listing::read(directory).unwrap();
         fs::remove_file(directory.join("user")).unwrap();
         write_file(directory, "query", 0o644, "");
 
         let found = HandlerDirectory::examine(listing, &mut HeaderCache::default());
-        assert_eq!(found.executables, [directory.join("no-event")]);
+        assert_eq!(found.retired, [directory.join("no-event")]);
+    }
 
-        let is_gone = |kind: io::ErrorKind| may_have_gone(&Err(IgnoreReason::Unreadable(kind.into())));
-        assert!(is_gone(io::ErrorKind::NotFound));
-        assert!(!is_gone(io::ErrorKind::PermissionDenied));
+    #[tokio::test]
+    async fn the_start_waits_until_a_file_that_has_just_been_emptied_is_written() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        write_file(directory, "deploy", 0o755, "");
+        let download = async {
+            for content in ["#!/bin/sh\n", "#!/bin/sh\n# fyrd-on: user\n"] {
+                sleep(Duration::from_millis(200)).await;
+                write_file(directory, "deploy", 0o755, content);
+            }
+        };
+        let start = async {
+            wait_for_emptied_files(directory).await;
+            HandlerDirectory::read(directory).unwrap()
+        };
+
+        let (found, ()) = tokio::join!(start, download);
+        assert_eq!(found.handlers.len(), 1);
     }
 
     #[test]

@@ -137,6 +137,7 @@ mod tests {
             payload: Vec::new(),
             coalesce: true,
             origin: Origin {
+                id: Default::default(),
                 stamp: 1234,
                 sender: Some("n2".into()),
                 sent_at: NOW - Duration::from_millis(5900),
@@ -164,6 +165,7 @@ mod tests {
     #[test]
     fn the_age_is_never_negative_the_sender_is_escaped_and_unknown_values_are_empty() {
         let origin = |sender: Option<&str>, sent_at| Origin {
+            id: Default::default(),
             stamp: 9,
             sender: sender.map(Arc::from),
             sent_at,

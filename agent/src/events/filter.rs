@@ -54,6 +54,11 @@ impl EventFilter {
         self.event.starts_with("member-")
     }
 
+    /// True if the filter selects the user events with this name.
+    pub fn matches_user_event(&self, name: &str) -> bool {
+        self.event == "*" || (self.event == "user" && (self.name.is_empty() || self.name == name))
+    }
+
     /// True if the filter selects this event.
     pub fn matches(&self, event: &Event) -> bool {
         // Serf has no isolation events, so `*` does not include them.

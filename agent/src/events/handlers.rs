@@ -23,6 +23,8 @@ mod owners;
 mod queue;
 mod removal;
 mod rescan;
+mod reserved_departures;
+mod results;
 mod run;
 #[cfg(all(test, unix))]
 mod scenario_tests;
@@ -46,11 +48,13 @@ use tracing::warn;
 
 pub(crate) use by_label::by_label;
 pub(crate) use departures::is_departure;
+pub(crate) use reserved_departures::ReservedDepartures;
 
 use super::directory::IgnoredFile;
 use super::once::OwnerView;
 use super::quorum::QuorumChecker;
 use super::spec::HandlerSpec;
+use crate::results::Ledger;
 use crate::secret::Secret;
 use fyrd_core::serf::{Event, Member, MemberEventKind, NoAnswer, Tags};
 use fyrd_core::time::Time;
@@ -63,8 +67,9 @@ use fyrd_runtime::snapshot::{HandlerId, Run, RunId};
 use leave::LeaveProgress;
 use owners::UnqueuedJobs;
 use queue::{Job, Lane};
+pub(crate) use schedule::REJOIN_TIMEOUT;
 pub use schedule::Readiness;
-use schedule::{REJOIN_TIMEOUT, Schedule};
+use schedule::Schedule;
 use skipped::SkippedJobs;
 pub use stored::ReservedRuns;
 use stored::RunStore;
@@ -147,6 +152,7 @@ struct Shared {
     is_rpc_closed: Cell<bool>,
     /// Access to the runs in the snapshot; unset if the agent has no snapshot.
     run_store: OnceCell<RunStore>,
+    ledger: Rc<Ledger>,
     schedule: RefCell<Schedule<Lane, Job>>,
     leave: LeaveProgress,
     skipped_jobs: Rc<SkippedJobs>,
@@ -165,10 +171,8 @@ struct Handler {
     query_lock: Rc<Mutex<()>>,
     /// Locked while the quorum for an event is being confirmed.
     quorum_lock: Mutex<()>,
-    /// Since when the handler's file has been missing or not executable.
+    /// Since when the handler's file has been missing or unable to run.
     file_missing_since: Cell<Option<Instant>>,
-    /// True if the file has ever been missing. Queued runs may then find another file in its place.
-    has_missed_file: Cell<bool>,
     queue_usage: QueueUsage,
     running: Cell<u64>,
     /// Runs that succeeded. This and the next counters are described at [`HandlerStatistics`].
@@ -236,6 +240,7 @@ impl Handlers {
         Handlers {
             shared: Rc::new(Shared {
                 node,
+                ledger: Rc::new(Ledger::new(&name)),
                 node_name: name,
                 rpc_token,
                 tags: RefCell::default(),
@@ -307,6 +312,8 @@ impl Handlers {
         for removed in old {
             removed.drop_deferred_jobs(&self.shared);
         }
+        // Other handlers may be required now.
+        self.shared.ledger.notify();
     }
 
     /// Updates this node's tags from a member event, for scripts that start later.
@@ -316,24 +323,28 @@ impl Handlers {
             (kind, members.iter().find(me))
         {
             self.shared.tags.replace(member.tags.clone());
+            // The tags decide which handlers are required.
+            self.shared.ledger.notify();
         }
     }
 
     /// Queues a member event or user event for every handler whose conditions match. `reserved` holds the
-    /// runs that [`Handlers::reserve_runs`] stored when the event arrived.
+    /// runs that were stored when the event arrived.
     pub async fn handle(&self, event: &Arc<Event>, mut reserved: ReservedRuns) {
         if self.has_once_handler_for(event) {
             self.reassign_jobs().await;
         }
+        self.record_matches(event, |_| true);
         let mut queued = Vec::new();
         for (handler, event) in self.matching_handlers(event) {
             queued.push(Arc::clone(&handler.id));
-            let stored = reserved.take(&handler);
+            let mut stored = reserved.take(&handler);
             if handler.spec.conditions.once.is_some() {
                 Job::new(handler, event, stored).assign(&self.shared);
             } else if is_departure(&event) && self.shared.run_store.get().is_some() {
+                // The reserved run is that for the other members, which comes first.
                 for part in departures::split_off_own(event, &self.shared.node_name) {
-                    Job::new(Rc::clone(&handler), part, None).enqueue(&self.shared);
+                    Job::new(Rc::clone(&handler), part, stored.take()).enqueue(&self.shared);
                 }
             } else {
                 Job::new(handler, event, stored).enqueue(&self.shared);
@@ -353,6 +364,13 @@ impl Handlers {
             matching.filter_map(move |_| Some((Rc::clone(handler), part.clone()?)))
         });
         matched.collect()
+    }
+
+    /// True if a handler's filter matches the event, even if its conditions exclude this host now.
+    pub(crate) fn has_filter_for(&self, event: &Event) -> bool {
+        let active = self.active.borrow();
+        let mut filters = active.iter().flat_map(|handler| &handler.spec.filters);
+        filters.any(|filter| filter.matches(event))
     }
 
     /// Runs the handlers of a query one after the other. If none responds, tells the query's sender why. With
@@ -568,10 +586,9 @@ impl Handler {
             id,
             spec,
             lane,
-            query_lock: replaced.map(|old| Rc::clone(&old.query_lock)).unwrap_or_default(),
+            query_lock: replaced.map_or_default(|old| Rc::clone(&old.query_lock)),
             quorum_lock: Mutex::default(),
             file_missing_since: Cell::default(),
-            has_missed_file: Cell::default(),
             queue_usage: QueueUsage::default(),
             running: Cell::default(),
             succeeded: Cell::default(),

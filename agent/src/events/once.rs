@@ -14,12 +14,13 @@ use super::rule::HandlerConditions;
 use super::spec::HandlerSpec;
 use fyrd_core::node::Node;
 use fyrd_core::serf::tags::GUEST;
-use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus};
+use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, Tags};
 use fyrd_core::time::Time;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::owner::{self, Candidate, Quorum};
 use fyrd_runtime::members::quorum_members;
+use fyrd_runtime::members::ready::UNREADY;
 
 /// Members that join within this time of each other count as having joined together, and cannot own the jobs
 /// for each other's joins. When a network partition heals, the two sides find each other within a few
@@ -60,6 +61,8 @@ pub(super) struct OwnerView {
     pub is_isolated: bool,
     /// The failed members that may only have been on the other side of a partition.
     unconfirmed_failures: BTreeSet<Arc<str>>,
+    /// User events before this Lamport time were sent before the node was back from its restart.
+    fetched_before: u64,
 }
 
 impl OwnerView {
@@ -88,19 +91,20 @@ impl OwnerView {
                     members: members.into_iter().map(with_time).collect(),
                     unlisted_members: node.unlisted_members(),
                     version,
-                    is_isolated: false,
                     unconfirmed_failures: node.unconfirmed_failures(),
+                    ..OwnerView::default()
                 }
             });
-            (changed, also(node))
+            (changed, node.fetched_before(), also(node))
         };
 
-        let (trust, (changed, result)) = node.read_with_list_trust(read).await.ok()?;
+        let (trust, (changed, fetched_before, result)) = node.read_with_list_trust(read).await.ok()?;
         let mut view = view.borrow_mut();
         if let Some(changed) = changed {
             *view = changed;
         }
         view.is_isolated = !trust.allows(User::Once);
+        view.fetched_before = fetched_before;
         Some(result)
     }
 
@@ -111,10 +115,11 @@ impl OwnerView {
             return Owner::Unknown;
         }
 
+        let former_tags = self.tags_before_restart(me, event);
         let mut candidates = self.candidates(&spec.conditions, event);
         if matches!(event, Event::User { .. }) {
             // Count this host as alive: while it leaves, peers that have not learned of that still choose it.
-            set_status(&mut candidates, me, MemberStatus::Alive);
+            set_alive(&mut candidates, me, former_tags.as_ref());
         }
         if let Some(failed) = failed
             && self.status(failed) == Some(MemberStatus::Alive)
@@ -155,8 +160,9 @@ impl OwnerView {
 
     /// True if a peer that lists `me` as alive would choose it as the owner, given a quorum.
     pub(super) fn would_own(&self, me: &str, spec: &HandlerSpec, event: &Event) -> bool {
+        let former_tags = self.tags_before_restart(me, event);
         let mut candidates = self.candidates(&spec.conditions, event);
-        set_status(&mut candidates, me, MemberStatus::Alive);
+        set_alive(&mut candidates, me, former_tags.as_ref());
         candidates.retain(|candidate| self.handles(me, candidate.name, event));
         owner::owner(&spec.name, &candidates, Quorum::None) == Ok(me)
     }
@@ -207,6 +213,18 @@ impl OwnerView {
             .collect()
     }
 
+    /// The tags of `me` without `unready`, if it has missed this event during its restart. A host often starts unready,
+    /// but its peers have chosen the owner by the tags of its last run. If it was unready then too, the job is repeated.
+    fn tags_before_restart(&self, me: &str, event: &Event) -> Option<Tags> {
+        if !matches!(event, Event::User { ltime, .. } if *ltime < self.fetched_before) {
+            return None;
+        }
+        let (member, _) = self.find(me)?;
+        let mut tags = member.tags.clone();
+        tags.remove(UNREADY);
+        Some(tags)
+    }
+
     /// False if a member may have first joined after this event was sent, and so would never handle it. The host `me` has
     /// the event, so an error here repeats a job instead of losing it.
     fn handles(&self, me: &str, name: &str, event: &Event) -> bool {
@@ -238,6 +256,14 @@ impl OwnerView {
             .members
             .binary_search_by(|(member, _)| (*member.name).cmp(name));
         self.members.get(index.ok()?)
+    }
+}
+
+/// Lists a candidate as alive, and replaces its tags if there are others.
+fn set_alive<'a>(candidates: &mut [Candidate<'a>], name: &str, tags: Option<&'a Tags>) {
+    if let Some(candidate) = candidates.iter_mut().find(|candidate| candidate.name == name) {
+        candidate.status = MemberStatus::Alive.as_str();
+        candidate.tags = tags.unwrap_or(candidate.tags);
     }
 }
 
@@ -287,10 +313,13 @@ impl OwnersAtArrival {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::scripts::shell::Shell;
-    use fyrd_core::serf::{Origin, RawAddr, Tags};
+    use fyrd_core::serf::{Origin, RawAddr};
     use fyrd_runtime::members::owner::owner;
+    use fyrd_runtime::members::ready::DRAIN;
 
     fn member(name: &str, status: MemberStatus) -> Arc<Member> {
         Arc::new(Member {
@@ -353,6 +382,7 @@ mod tests {
             payload: Vec::new(),
             coalesce: false,
             origin: Origin {
+                id: Default::default(),
                 stamp: 1,
                 sender: Some(sender.into()),
                 sent_at: at(100),
@@ -382,6 +412,21 @@ mod tests {
     fn only_members_listed_before_an_event_was_sent_own_its_jobs() {
         let view = view_with_newcomers(99, 100);
         assert_eq!(owners_of(&view, "a", &sent_at_second_100("a")), "ab");
+    }
+
+    #[test]
+    fn an_unready_host_owns_only_the_jobs_that_it_has_missed_during_its_restart() {
+        for (tag, fetched_before, owners) in [(UNREADY, 2, "ab"), (UNREADY, 1, "b"), (DRAIN, 2, "b")] {
+            let mut view = view(&[("a", MemberStatus::Alive), ("b", MemberStatus::Alive)]);
+            let (me, _) = &mut view.members[0];
+            Arc::make_mut(me).tags = Tags::from([(tag.to_owned(), "x".to_owned())]);
+            view.fetched_before = fetched_before;
+            assert_eq!(
+                owners_of(&view, "a", &user_event(1)),
+                owners,
+                "{tag} {fetched_before}"
+            );
+        }
     }
 
     #[test]
@@ -553,7 +598,7 @@ mod tests {
         };
         let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
 
-        assert!(matches!(view.owner("new", &spec, &join, None), Owner::Other(_)));
+        assert_matches!(view.owner("new", &spec, &join, None), Owner::Other(_));
     }
 
     #[test]

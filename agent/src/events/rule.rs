@@ -17,7 +17,9 @@ use fyrd_runtime::members::owner::Quorum;
 
 /// The keys of an object that defines a handler. A header has the same keys except `command`, because the file itself
 /// is the command.
-const KEYS: [&str; 7] = ["command", "on", "of", "at", "once", "timeout", "about"];
+const KEYS: [&str; 8] = [
+    "command", "on", "of", "at", "once", "required", "timeout", "about",
+];
 
 /// The unparsed values of a handler's keys, from a file header or a configuration object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +31,7 @@ pub(super) struct RawDefinition {
     /// The tag that this agent must have, as `NAME=VALUE`.
     pub at: Option<String>,
     pub once: Option<String>,
+    pub required: Option<String>,
     pub timeout: Option<String>,
     /// A description of the handler.
     pub about: Option<String>,
@@ -38,7 +41,7 @@ pub(super) struct RawDefinition {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DefinitionError {
     /// A key that does not exist.
-    #[error("unknown key '{0}'; valid keys are on, of, at, once, timeout and about")]
+    #[error("unknown key '{0}'; valid keys are on, of, at, once, required, timeout and about")]
     UnknownKey(String),
     /// A key that a header has twice.
     #[error("fyrd-{0} has two different values; keep one line")]
@@ -113,6 +116,8 @@ pub struct HandlerConditions {
     pub at: Option<TagCondition>,
     /// Runs on only one host of the cluster, the handler's owner, and only if that host has this quorum.
     pub once: Option<Quorum>,
+    /// True if a returning host stays out of service until the handler has succeeded for the user events that it missed.
+    pub is_required: bool,
     /// The handler's own timeout, which overrides `handler_timeout`.
     pub timeout: Option<Duration>,
 }
@@ -170,6 +175,7 @@ impl RawDefinition {
             of: given.text("of")?,
             at: given.text("at")?,
             once: given.word("once")?,
+            required: given.word("required")?,
             timeout: given.text("timeout")?,
             about: given.text("about")?,
         };
@@ -183,6 +189,7 @@ impl RawDefinition {
             "of" => &mut self.of,
             "at" => &mut self.at,
             "once" => &mut self.once,
+            "required" => &mut self.required,
             "timeout" => &mut self.timeout,
             "about" => &mut self.about,
             _ => return Err(DefinitionError::UnknownKey(key.to_owned())),
@@ -238,6 +245,12 @@ impl RawDefinition {
             },
         };
 
+        let is_required = match self.required.as_deref() {
+            None | Some("no") => false,
+            Some("yes") => true,
+            Some(other) => return Err(value("required", other, "yes or no")),
+        };
+
         let timeout = self.timeout.as_deref().map(|text| {
             let nanos = duration::parse(text)
                 .ok()
@@ -255,6 +268,7 @@ impl RawDefinition {
             of,
             at: tag("at", &self.at)?,
             once,
+            is_required,
             timeout: timeout.transpose()?,
         })
     }
@@ -271,12 +285,18 @@ impl fmt::Display for HandlerConditions {
             _ => "once".to_owned(),
         });
         let timeout = self.timeout.map(|timeout| format!("timeout {timeout:?}"));
-        let conditions = [tag("of", &self.of), tag("at", &self.at), once, timeout];
+        let required = self.is_required.then(|| "required".to_owned());
+        let conditions = [tag("of", &self.of), tag("at", &self.at), once, required, timeout];
         f.write_str(&conditions.into_iter().flatten().collect::<Vec<_>>().join(", "))
     }
 }
 
 impl HandlerConditions {
+    /// True unless `at` excludes an agent with these tags.
+    pub(crate) fn applies_at(&self, own_tags: &Tags) -> bool {
+        self.at.as_ref().is_none_or(|at| at.matches(own_tags))
+    }
+
     /// A warning if the `of` or `at` condition is probably not what the operator meant, and may never match.
     pub(super) fn warning(&self) -> Option<String> {
         let warning = |key, tag: &Option<TagCondition>| tag.as_ref()?.warning(key);
@@ -286,7 +306,7 @@ impl HandlerConditions {
     /// Applies the conditions to an event, on an agent with `own_tags`. Returns the event, reduced to the
     /// members that match `of`, or `None` if the handler must not run.
     pub(crate) fn filter_event(&self, event: &Arc<Event>, own_tags: &Tags) -> Option<Arc<Event>> {
-        if self.at.as_ref().is_some_and(|at| !at.matches(own_tags)) {
+        if !self.applies_at(own_tags) {
             return None;
         }
         let (Some(of), Event::Member { kind, members }) = (&self.of, &**event) else {

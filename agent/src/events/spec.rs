@@ -6,11 +6,13 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 
 use super::filter::EventFilter;
+use super::label::program_name;
 use super::rule::{DefinitionError, HandlerConditions, RawDefinition};
 use crate::definition::ObjectError;
 use crate::scripts::program;
 use crate::scripts::shell::{Shell, quoted};
 use fyrd_core::addr::is_windows_path;
+use fyrd_core::serf::Tags;
 use fyrd_runtime::problem::Problem;
 
 /// The definition of an event handler: a script and its filters.
@@ -86,6 +88,16 @@ impl HandlerSpec {
             name => format!("{}:{name}", filter.event),
         };
         self.filters.iter().map(filter).collect::<Vec<_>>().join(",")
+    }
+
+    /// True if the handler can keep an agent with these tags out of service.
+    pub(crate) fn is_required_at(&self, own_tags: &Tags) -> bool {
+        self.conditions.is_required && self.conditions.applies_at(own_tags)
+    }
+
+    /// The handler's entry in the tag `unready`. It has no arguments, because these may contain secrets.
+    pub(crate) fn unready_entry(&self) -> String {
+        format!("handler:{}", program_name(&self.script))
     }
 
     /// Parses a handler that is given as a JSON object in the configuration.

@@ -25,7 +25,7 @@ pub fn parse_boolean(text: &str) -> Result<bool, NumberError> {
 /// Parses an integer like Go's `strconv.ParseInt` with base 0: `0x`, `0o`, `0b` or a leading `0` set the base, and
 /// underscores may separate digits.
 pub fn parse_integer(text: &str) -> Result<i64, NumberError> {
-    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let unsigned = text.trim_prefix(['-', '+']);
     let lower = unsigned.to_ascii_lowercase();
     let (base, digits) = match lower.as_bytes() {
         [b'0', b'x', ..] => (16, lower.get(2..)),

@@ -1,6 +1,5 @@
 //! The body of an HTTP response: complete, or streamed in chunks.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -37,12 +36,9 @@ impl Body {
 
 impl hyper::body::Body for Body {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         match self.get_mut() {
             Body::Whole(content) => Poll::Ready(content.take().map(|all| Ok(Frame::data(all)))),
             Body::Chunks(chunks) => chunks

@@ -12,7 +12,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use super::body::Body;
 use super::feed::{Entry, Feed, HIDDEN_KIND, HTTP_FEED_EVENTS, Position};
 use super::params::Params;
+use super::results::{OpenResults, RESULT_KIND};
 use crate::events::filter::EventFilter;
+use crate::results::Ledger;
 use fyrd_runtime::panics::isolate_task;
 use fyrd_runtime::problem::Problem;
 
@@ -56,6 +58,14 @@ impl EventSelection {
         EventSelection(texts.flat_map(filters).collect())
     }
 
+    fn has_results(&self) -> bool {
+        self.0.is_empty()
+            || self
+                .0
+                .iter()
+                .any(|wanted| wanted.event == "*" || wanted.event == RESULT_KIND)
+    }
+
     fn matches(&self, entry: &Entry) -> bool {
         let matches = |wanted: &EventFilter| {
             let has_name = wanted.name.is_empty() || entry.name.as_ref() == Some(&wanted.name);
@@ -68,13 +78,14 @@ impl EventSelection {
 }
 
 fn is_known(filter: &EventFilter) -> bool {
-    filter.is_valid() || filter.event == LOST_KIND
+    filter.is_valid() || filter.event == LOST_KIND || filter.event == RESULT_KIND
 }
 
 /// The stream of events after `from`. Without `from`, the stream begins with the last `past` events. It holds
 /// `permit` until it ends.
 pub(super) fn stream(
     feed: &Rc<Feed>,
+    ledger: Rc<Ledger>,
     from: Option<Position>,
     past: usize,
     wanted: EventSelection,
@@ -88,6 +99,14 @@ pub(super) fn stream(
         _ => feed.before_last(past, |entry| wanted.matches(entry)),
     };
 
+    let mut results = OpenResults::new(ledger);
+    if from.is_some() && !has_restarted {
+        // Results may have changed while the client was away.
+        for entry in feed.up_to(start) {
+            results.add(&entry);
+        }
+    }
+
     let client = Client {
         feed: Rc::clone(feed),
         chunks,
@@ -97,7 +116,7 @@ pub(super) fn stream(
     };
     spawn_local(isolate_task("an HTTP event stream", async move {
         // An error means that the client is gone.
-        let _ = client.run(start, has_restarted).await;
+        let _ = client.run(start, has_restarted, results).await;
     }));
     body
 }
@@ -114,8 +133,15 @@ struct Client {
 struct Disconnected;
 
 impl Client {
-    async fn run(&self, mut number: u64, has_restarted: bool) -> Result<(), Disconnected> {
+    async fn run(
+        &self,
+        mut number: u64,
+        has_restarted: bool,
+        mut results: OpenResults,
+    ) -> Result<(), Disconnected> {
         let mut last_number = self.feed.subscribe();
+        let mut result_changes = results.ledger.subscribe();
+        let has_results = self.wanted.has_results();
         // One interval serves the whole stream, so events that are filtered out do not delay the keep-alive comments.
         let mut keepalives = interval_at(Instant::now() + self.keepalive, self.keepalive);
         keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -133,6 +159,9 @@ impl Client {
                 Ok(entries) => {
                     for entry in entries {
                         number = entry.number;
+                        if has_results {
+                            results.add(&entry);
+                        }
                         if self.wanted.matches(&entry) {
                             let id = self.feed.position(number);
                             let Entry { kind, text, .. } = &*entry;
@@ -149,7 +178,15 @@ impl Client {
                 }
             }
 
+            if has_results {
+                let messages = results.take_messages();
+                if !messages.is_empty() {
+                    self.send(messages).await?;
+                }
+            }
+
             tokio::select! {
+                changed = result_changes.changed(), if has_results => changed.map_err(|_| Disconnected)?,
                 changed = last_number.changed() => changed.map_err(|_| Disconnected)?,
                 _ = keepalives.tick() => self.send(":\n\n".to_owned()).await?,
                 () = self.chunks.closed() => return Err(Disconnected),
@@ -223,7 +260,7 @@ mod tests {
             read_until(&mut stream, &(kept + "event: user")).await;
         };
         tokio::select! {
-            _ = client.run(0, false) => panic!("the client is there"),
+            _ = client.run(0, false, OpenResults::new(Rc::default())) => panic!("the client is there"),
             read = timeout(HTTP_KEEPALIVE / 2, reading) => read.expect("no event has to come first"),
         }
     }
@@ -240,7 +277,7 @@ mod tests {
         };
 
         tokio::select! {
-            _ = client.run(0, false) => panic!("the client is there"),
+            _ = client.run(0, false, OpenResults::new(Rc::default())) => panic!("the client is there"),
             () = others => {}
             read = timeout(Duration::from_secs(10), read_until(&mut stream, ":\n")) => read.expect("a comment"),
         }
@@ -252,6 +289,7 @@ mod tests {
             number: 1,
             kind,
             name: name.map(str::to_owned),
+            id: None,
             text: String::new(),
         };
         let matches = |wanted: &[&str], kind, name| {

@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use chrono::{SecondsFormat, Utc};
+use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -19,7 +19,7 @@ use super::members;
 use super::unready_since::UnreadySince;
 use crate::events::filter::event_kind_name;
 use crate::events::hub::Subscription;
-use fyrd_core::serf::{Event, INTERNAL_PREFIX};
+use fyrd_core::serf::{Event, EventId, INTERNAL_PREFIX};
 use fyrd_runtime::queue::Next;
 
 /// The number of events that the agent buffers for HTTP clients that reconnect.
@@ -67,6 +67,8 @@ pub(super) struct Entry {
     pub(super) kind: &'static str,
     /// The name of a user event or a query.
     pub(super) name: Option<String>,
+    /// The ID of a user event.
+    pub(super) id: Option<EventId>,
     /// The event as JSON, on one line.
     pub(super) text: String,
 }
@@ -110,7 +112,7 @@ impl Feed {
             let next = events.next().await;
             let lost = events.take_lost();
             if lost > 0 {
-                self.push("lost", None, json!({"event": "lost", "events": lost}));
+                self.push("lost", None, None, json!({"event": "lost", "events": lost}));
             }
             match next {
                 Next::Item(event) => self.push_event(&event),
@@ -128,21 +130,22 @@ impl Feed {
                 .record(*kind, members, fyrd_runtime::clock::now());
         }
 
-        let name = match event {
+        let (name, id) = match event {
             Event::Query { name, .. } if name.starts_with(INTERNAL_PREFIX) => return,
-            Event::User { name, .. } | Event::Query { name, .. } => name,
+            Event::User { name, origin, .. } => (name, Some(origin.id)),
+            Event::Query { name, .. } => (name, None),
             // A change of isolation also counts, because it tells whether the list is reliable.
             Event::Member { .. } | Event::Isolation { .. } => {
                 self.push_change(event_kind_name(event), object(event));
                 return;
             }
         };
-        self.push(event_kind_name(event), Some(name.clone()), object(event));
+        self.push(event_kind_name(event), Some(name.clone()), id, object(event));
     }
 
     /// Adds a change of the member list.
     fn push_change(&self, kind: &'static str, object: Value) {
-        self.push(kind, None, object);
+        self.push(kind, None, None, object);
         let mut ring = self.ring.borrow_mut();
         ring.members = ring.last;
     }
@@ -176,6 +179,16 @@ impl Feed {
         Ok(ring.entries.iter().skip(skipped).map(Rc::clone).collect())
     }
 
+    /// The buffered events up to this number.
+    pub(super) fn up_to(&self, number: u64) -> Vec<Rc<Entry>> {
+        let ring = self.ring.borrow();
+        ring.entries
+            .iter()
+            .take_while(|entry| entry.number <= number)
+            .cloned()
+            .collect()
+    }
+
     /// The number of the event before the last `count` wanted events. Pass it to [`Feed::after`] to get those events.
     pub(super) fn before_last(&self, count: usize, is_wanted: impl Fn(&Entry) -> bool) -> u64 {
         let ring = self.ring.borrow();
@@ -191,8 +204,8 @@ impl Feed {
         self.last_number.subscribe()
     }
 
-    fn push(&self, kind: &'static str, name: Option<String>, mut object: Value) {
-        object["time"] = Utc::now().to_rfc3339_opts(SecondsFormat::Millis, true).into();
+    fn push(&self, kind: &'static str, name: Option<String>, id: Option<EventId>, mut object: Value) {
+        object["time"] = format!("{:.3}", Timestamp::now()).into();
         let text = object.to_string();
 
         let number = {
@@ -204,6 +217,7 @@ impl Feed {
                 number,
                 kind,
                 name,
+                id,
                 text,
             }));
 
@@ -234,9 +248,16 @@ fn object(event: &Event) -> Value {
             name,
             payload,
             coalesce,
-            ..
+            origin,
         } => with_payload(
-            json!({"event": kind, "name": name, "ltime": ltime, "coalesce": coalesce}),
+            json!({
+                "event": kind,
+                "id": origin.id.to_string(),
+                "name": name,
+                "ltime": ltime,
+                "coalesce": coalesce,
+                "sender": origin.sender.as_deref(),
+            }),
             payload,
         ),
         Event::Query {
@@ -379,8 +400,8 @@ mod tests {
         assert_eq!(
             texts,
             [
-                r#"{"coalesce":false,"event":"user","ltime":7,"name":"deploy","payload":"vü\n"}"#,
-                r#"{"coalesce":false,"event":"user","ltime":7,"name":"deploy","payload_base64":"/w=="}"#,
+                r#"{"coalesce":false,"event":"user","id":"00000000","ltime":7,"name":"deploy","payload":"vü\n","sender":null}"#,
+                r#"{"coalesce":false,"event":"user","id":"00000000","ltime":7,"name":"deploy","payload_base64":"/w==","sender":null}"#,
                 r#"{"event":"query","id":2,"ltime":1,"name":"load","payload":"","source":"n1"}"#,
             ]
         );

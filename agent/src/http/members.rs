@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::params::Params;
 use crate::events::source::MemberDetails;
 use crate::status::format_timestamp;
+use fyrd_core::escape::escaped;
 use fyrd_core::serf::coordinate::distance;
 use fyrd_core::serf::{Member, MemberStatus, Tags};
 use fyrd_core::time::Time;
@@ -275,8 +276,8 @@ pub(super) fn invalid_port_warning(members: &[Arc<Member>], port: &ScrapePort) -
     };
     Some(format!(
         "Skipping {} as a Prometheus target: its tag {tag} is '{}', which is not a valid port (1 to 65535){others}",
-        member.name.escape_debug(),
-        value.escape_debug()
+        escaped(&member.name),
+        escaped(value)
     ))
 }
 

@@ -10,6 +10,7 @@ mod members;
 mod metrics;
 mod page;
 mod params;
+mod results;
 mod route;
 mod server;
 mod states;
@@ -21,7 +22,10 @@ pub use auth::{Auth, is_local};
 pub use server::serve;
 pub use totals::Totals;
 
+use std::rc::Rc;
+
 use crate::events::source::MemberSource;
+use crate::results::Ledger;
 use crate::status::Status;
 use fyrd_runtime::members::sites::Sites;
 
@@ -33,4 +37,6 @@ pub trait Backend: MemberSource {
     async fn totals(&self) -> Option<Totals>;
     /// The members by site; also `None` if no tag names the sites.
     async fn sites(&self) -> Option<Sites>;
+    /// The results of this host's handlers.
+    fn ledger(&self) -> Rc<Ledger>;
 }

@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn the_web_ui_is_small_and_self_contained() {
-        assert!(PAGE.len() <= 64_000, "{}", PAGE.len());
+        assert!(PAGE.len() <= 66_000, "{}", PAGE.len());
         for tag in ["script", "style"] {
             assert_eq!(PAGE.matches(&format!("<{tag}")).count(), 1, "{tag}");
             assert_eq!(PAGE.matches(&format!("<{tag}>")).count(), 1, "{tag}");

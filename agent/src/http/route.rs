@@ -1,6 +1,5 @@
 //! Maps the path of a request to its answer.
 
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,7 +94,7 @@ impl Failure {
 pub(super) async fn answer<B: Backend>(
     request: Request<Incoming>,
     shared: Rc<Shared<B>>,
-) -> Result<Response<Body>, Infallible> {
+) -> Result<Response<Body>, !> {
     let admitted = admit(&request, &shared.auth.borrow());
     let reply = match admitted {
         Ok(()) => route(&request, &shared).await,
@@ -257,7 +256,14 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
 
             let permit = shared.admit_waiting()?;
             let view = view(shared).await?;
-            let mut response = Response::new(events::stream(&shared.feed, from, past, wanted, permit));
+            let mut response = Response::new(events::stream(
+                &shared.feed,
+                shared.backend.ledger(),
+                from,
+                past,
+                wanted,
+                permit,
+            ));
             set_type(&mut response, "text/event-stream");
 
             // Without this header, nginx would hold events back until its buffer is full.

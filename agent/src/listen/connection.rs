@@ -1,11 +1,8 @@
 //! A client's connection over any kind of socket.
 
-use std::io;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::tcp::OwnedReadHalf;
 
 use super::User;
@@ -22,6 +19,8 @@ pub struct Connection {
     pub source: String,
     /// The kind of socket through which the client has connected.
     pub origin: Origin,
+    /// The client's user. `None` if [`ClientReader::look_up_user`] has to find it.
+    pub user: Option<User>,
 }
 
 /// The receiving side of a connection.
@@ -33,12 +32,17 @@ pub type Writer = Box<dyn AsyncWrite + Unpin>;
 pub trait ClientReader: AsyncRead + Unpin {
     /// Looks up the user who owns the client's socket. Call this once the client has sent something: before that, Wine
     /// does not know the socket's process.
-    fn user(&self) -> User {
-        User::Unchecked
+    fn look_up_user(&self) -> User {
+        User::Unknown
     }
 }
 
-impl ClientReader for OwnedReadHalf {}
+impl ClientReader for OwnedReadHalf {
+    fn look_up_user(&self) -> User {
+        let client = self.peer_addr();
+        client.map_or(User::Unknown, |client| User::of(self.as_ref(), client))
+    }
+}
 
 #[cfg(unix)]
 impl ClientReader for tokio::net::unix::OwnedReadHalf {}
@@ -46,32 +50,12 @@ impl ClientReader for tokio::net::unix::OwnedReadHalf {}
 #[cfg(test)]
 impl ClientReader for tokio::io::ReadHalf<tokio::io::DuplexStream> {}
 
-/// The receiving side of a TCP connection whose client's user can be looked up.
-pub(super) struct UserReader(pub OwnedReadHalf);
-
-impl ClientReader for UserReader {
-    fn user(&self) -> User {
-        let client = self.0.peer_addr();
-        client.map_or(User::Unknown, |client| User::of(self.0.as_ref(), client))
-    }
-}
-
-impl AsyncRead for UserReader {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
-    }
-}
-
 /// The kind of socket through which a client has connected. Together with the client's user and token, it determines
 /// the client's permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// The agent's only socket.
-    SoleSocket,
+    /// The configured address of an agent without an admin socket, or the private socket that accompanies it.
+    Main,
     /// The admin socket: a Unix socket that only users who may send all requests can open.
     AdminSocket,
     /// A TCP port, from this host. The agent also has an admin socket, with this path.

@@ -1,4 +1,5 @@
-//! Accepts clients at a TCP port or a Unix socket, and at a second Unix socket for privileged commands.
+//! Accepts clients at a TCP port or a Unix socket, and at a second Unix socket for privileged commands: the admin
+//! socket or the private socket.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -8,9 +9,11 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpListener;
 
-use crate::listen::connection::{Connection, Origin, Reader, UserReader};
+use crate::listen::connection::{Connection, Origin};
 use crate::listen::error::ListenError;
-use crate::listen::user::{self, HAS_USER_LOOKUP};
+#[cfg(unix)]
+use crate::listen::private_socket::{self, PrivateSocketError};
+use crate::listen::user::{self, HAS_USER_LOOKUP, User};
 use fyrd_runtime::driver::{LISTEN_BACKLOG, forbids_ipv4_fallback};
 use fyrd_runtime::problem::Problem;
 
@@ -20,10 +23,13 @@ const RPC_KEEPALIVE: Duration = Duration::from_secs(60);
 /// One or two sockets that listen for clients.
 #[derive(Debug)]
 pub struct Listener {
+    /// Declared first, so that its name is free once the port is.
+    #[cfg(unix)]
+    private: Option<private_socket::Listener>,
     main: Kind,
     admin: Option<AdminSocket>,
-    /// True if the user of each TCP client is looked up.
-    looks_up_users: bool,
+    /// The user of all TCP clients. `None` if the user of each is looked up.
+    tcp_user: Option<User>,
 }
 
 /// The Unix socket for privileged commands, and its path.
@@ -32,7 +38,7 @@ struct AdminSocket {
     #[cfg(unix)]
     socket: crate::listen::unix::Listener,
     #[cfg(not(unix))]
-    socket: std::convert::Infallible,
+    socket: !,
     path: Rc<str>,
 }
 
@@ -82,26 +88,62 @@ impl Listener {
         Err(format!("listen unix {path}: Unix sockets are not available on this system").into())
     }
 
-    /// Looks up the user of each TCP client from now on, if this system has a lookup. An error means that the lookup
-    /// does not work here, so that the users of all clients are unknown.
-    pub fn look_up_users(&mut self) -> io::Result<()> {
-        match &self.main {
-            Kind::Tcp(listener) if HAS_USER_LOOKUP => {
-                self.looks_up_users = true;
-                user::try_lookup(listener.local_addr()?)
-            }
-            _ => Ok(()),
+    /// Also listens on the private socket of the TCP port, if this is one.
+    #[cfg(unix)]
+    pub fn open_private_socket(&mut self) -> Result<(), PrivateSocketError> {
+        if let Some(address) = self.tcp_address() {
+            self.private = Some(private_socket::Listener::bind(address)?);
+        }
+        Ok(())
+    }
+
+    /// Checks the user of each TCP client from now on. All are unverified if this system has no lookup, and after an
+    /// error, which means that its lookup does not work here.
+    pub fn check_users(&mut self) -> io::Result<()> {
+        let Some(address) = self.tcp_address() else {
+            return Ok(());
+        };
+        self.tcp_user = Some(User::Unverified);
+        if HAS_USER_LOOKUP {
+            user::try_lookup(address)?;
+            self.tcp_user = None;
+        }
+        Ok(())
+    }
+
+    /// True if even the TCP clients of the agent's own user are [unverified](User::Unverified).
+    pub fn has_unverified_users(&self) -> bool {
+        match &self.tcp_user {
+            Some(user) => *user == User::Unverified,
+            None => user::is_in_user_namespace(),
         }
     }
 
     /// Waits for the next client.
     pub async fn accept(&self) -> io::Result<Connection> {
-        let Some(admin) = &self.admin else {
-            return self.main.accept(None, self.looks_up_users).await;
-        };
+        let admin_path = self.admin.as_ref().map(|admin| &admin.path);
         tokio::select! {
-            accepted = admin.accept() => accepted,
-            accepted = self.main.accept(Some(&admin.path), self.looks_up_users) => accepted,
+            accepted = self.accept_privileged() => accepted,
+            accepted = self.main.accept(admin_path, self.tcp_user.as_ref()) => accepted,
+        }
+    }
+
+    async fn accept_privileged(&self) -> io::Result<Connection> {
+        if let Some(admin) = &self.admin {
+            return admin.accept().await;
+        }
+        #[cfg(unix)]
+        if let Some(private) = &self.private {
+            return private.accept().await;
+        }
+        std::future::pending().await
+    }
+
+    fn tcp_address(&self) -> Option<SocketAddr> {
+        match &self.main {
+            Kind::Tcp(listener) => listener.local_addr().ok(),
+            #[cfg(unix)]
+            Kind::Unix(_) => None,
         }
     }
 }
@@ -124,7 +166,7 @@ impl AdminSocket {
 
 impl Kind {
     /// Waits for the next client. `admin` is the path of the admin socket, if there is one.
-    async fn accept(&self, admin: Option<&Rc<str>>, looks_up_user: bool) -> io::Result<Connection> {
+    async fn accept(&self, admin: Option<&Rc<str>>, tcp_user: Option<&User>) -> io::Result<Connection> {
         match self {
             Kind::Tcp(listener) => {
                 let (stream, peer) = listener.accept().await?;
@@ -134,23 +176,19 @@ impl Kind {
                 let _ = stream.set_nodelay(true);
 
                 let (reader, writer) = stream.into_split();
-                let reader: Reader = if looks_up_user {
-                    Box::new(UserReader(reader))
-                } else {
-                    Box::new(reader)
-                };
                 // A socket for both families reports IPv4 addresses in their IPv6 form.
                 let ip = peer.ip().to_canonical();
                 Ok(Connection {
-                    reader,
+                    reader: Box::new(reader),
                     writer: Box::new(writer),
                     peer: SocketAddr::new(ip, peer.port()).to_string(),
                     source: ip.to_string(),
                     origin: match admin {
-                        None => Origin::SoleSocket,
+                        None => Origin::Main,
                         Some(path) if ip.is_loopback() => Origin::Local(Rc::clone(path)),
                         Some(path) => Origin::Remote(Rc::clone(path)),
                     },
+                    user: tcp_user.cloned(),
                 })
             }
             #[cfg(unix)]
@@ -168,9 +206,11 @@ impl From<TcpListener> for Listener {
 impl From<Kind> for Listener {
     fn from(main: Kind) -> Listener {
         Listener {
+            #[cfg(unix)]
+            private: None,
             main,
             admin: None,
-            looks_up_users: false,
+            tcp_user: Some(User::Unchecked),
         }
     }
 }

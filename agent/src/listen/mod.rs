@@ -5,6 +5,8 @@ mod connection;
 mod error;
 mod listener;
 mod loss;
+#[cfg(unix)]
+pub(crate) mod private_socket;
 mod slots;
 #[cfg(unix)]
 mod unix;
@@ -17,5 +19,6 @@ pub use listener::Listener;
 pub(crate) use listener::{bind, is_port_in_use, is_socket_in_use, socket};
 pub(crate) use loss::LossCounter;
 pub(crate) use slots::{Slot, Slots};
-pub(crate) use user::HAS_USER_LOOKUP;
 pub use user::User;
+#[cfg(unix)]
+pub(crate) use user::server_owner;

@@ -52,6 +52,8 @@ struct SlotState {
     /// True once the client has sent a DNS query, or its RPC handshake and any required token.
     is_admitted: Cell<bool>,
     evicted: Notify,
+    /// Like `evicted`, for a client that is not yet admitted.
+    preempted: Notify,
 }
 
 impl Slots {
@@ -89,25 +91,27 @@ impl Slots {
     /// Waits for a free slot. Returns `None` if no client gives up its slot in time.
     pub(crate) async fn take(self: &Rc<Slots>) -> Option<Slot> {
         loop {
-            if self.taken.borrow().len() < self.max {
-                self.full_since.set(None);
-                return Some(self.occupy());
+            if let Some(slot) = self.take_if_free() {
+                return Some(slot);
             }
 
             let now = Instant::now();
             let full_since = self.full_since.get().unwrap_or(now);
             self.full_since.set(Some(full_since));
             let refused_at = full_since + self.wait;
-            if now >= refused_at {
-                self.refused.add(1);
-                return None;
-            }
-
             let next = match self.longest_idle() {
                 Some((state, at)) if at <= now => {
                     state.is_evicted.set(true);
                     state.evicted.notify_one();
-                    refused_at
+                    if !state.is_admitted.get() {
+                        state.preempted.notify_one();
+                    }
+                    // The time to refuse may have passed while no client was idle.
+                    now + self.wait
+                }
+                _ if now >= refused_at => {
+                    self.refused.add(1);
+                    return None;
                 }
                 Some((_, at)) => at.min(refused_at),
                 None => refused_at,
@@ -117,18 +121,25 @@ impl Slots {
         }
     }
 
-    fn occupy(self: &Rc<Slots>) -> Slot {
+    /// Takes a free slot, without evicting a client.
+    pub(crate) fn take_if_free(self: &Rc<Slots>) -> Option<Slot> {
+        if self.taken.borrow().len() >= self.max {
+            return None;
+        }
+        self.full_since.set(None);
+
         let state = Rc::new(SlotState {
             idle_since: Cell::new(None),
             is_evicted: Cell::new(false),
             is_admitted: Cell::new(false),
             evicted: Notify::new(),
+            preempted: Notify::new(),
         });
         self.taken.borrow_mut().push(Rc::clone(&state));
-        Slot {
+        Some(Slot {
             state,
             slots: Rc::clone(self),
-        }
+        })
     }
 
     /// The client that has been idle for longest, and the time from which it can be evicted. Clients that are not yet
@@ -153,6 +164,11 @@ impl Slot {
         self.state.is_admitted.set(true);
     }
 
+    /// True once [`Slot::admit`] was called.
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.state.is_admitted.get()
+    }
+
     /// Marks the client as idle or busy.
     pub(crate) fn set_idle(&self, idle: bool) {
         self.state.idle_since.set(idle.then(Instant::now));
@@ -162,6 +178,17 @@ impl Slot {
     pub(crate) async fn evicted(&self) {
         self.state.evicted.notified().await;
         self.slots.evictions.add(1);
+    }
+
+    /// Like [`Slot::evicted`], but only for an eviction before the client is admitted. The future does not borrow the
+    /// slot, so it can cancel whatever the slot's owner does.
+    pub(crate) fn preempted(&self) -> impl Future<Output = ()> + use<> {
+        let state = Rc::clone(&self.state);
+        let slots = Rc::clone(&self.slots);
+        async move {
+            state.preempted.notified().await;
+            slots.evictions.add(1);
+        }
     }
 }
 
@@ -226,6 +253,17 @@ mod tests {
             assert!(slots.take().await.is_none());
         }
         assert!(start.elapsed() < 50 * WAIT, "each has waited");
+
+        // A client that becomes idle later is evicted too.
+        let second = taken.pop().unwrap();
+        second.set_idle(true);
+        tokio::time::sleep(EVICT_AFTER).await;
+        let eviction = async {
+            tokio::time::timeout(100 * WAIT, second.evicted()).await.unwrap();
+            drop(second);
+        };
+        let (last, ()) = tokio::join!(slots.take(), eviction);
+        assert!(last.is_some());
 
         drop(next);
         assert!(slots.take().await.is_some());

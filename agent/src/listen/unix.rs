@@ -8,10 +8,11 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use socket2::{Domain, SockAddr, Socket, Type};
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 
 use crate::listen::connection::Connection;
 use crate::listen::connection::Origin;
+use crate::listen::user::User;
 use fyrd_runtime::driver::LISTEN_BACKLOG;
 
 /// The mode of a socket file that only its owner can use.
@@ -19,12 +20,12 @@ pub(super) const OWNER_MODE: u32 = 0o600;
 /// The mode of a socket file that the owner's group can also use.
 pub(super) const GROUP_MODE: u32 = 0o660;
 
-/// A listening socket and its file.
+/// A listening socket, and its file unless it is abstract.
 #[derive(Debug)]
 pub(super) struct Listener {
     socket: UnixListener,
     /// Declared last, so that the socket is closed before the file is removed.
-    _file: SocketFile,
+    _file: Option<SocketFile>,
 }
 
 impl Listener {
@@ -36,6 +37,18 @@ impl Listener {
         socket.bind(&SockAddr::unix(path)?)?;
         let file = SocketFile::track(path)?;
         fs::set_permissions(path, Permissions::from_mode(mode))?;
+        Listener::listen(socket, Some(file))
+    }
+
+    /// Creates an abstract socket, whose name begins with a NUL byte. It has no mode, so every user can connect.
+    #[cfg(target_os = "linux")]
+    pub(super) fn bind_abstract(name: &str) -> io::Result<Listener> {
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        socket.bind(&SockAddr::unix(name)?)?;
+        Listener::listen(socket, None)
+    }
+
+    fn listen(socket: Socket, file: Option<SocketFile>) -> io::Result<Listener> {
         socket.listen(LISTEN_BACKLOG)?;
         socket.set_nonblocking(true)?;
         let socket = std::os::unix::net::UnixListener::from(OwnedFd::from(socket));
@@ -46,19 +59,30 @@ impl Listener {
     }
 
     pub(super) async fn accept(&self) -> io::Result<Connection> {
-        let (stream, _) = self.socket.accept().await?;
-        let pid = stream.peer_cred().ok().and_then(|credentials| credentials.pid());
+        let stream = self.accept_stream().await?;
+        let peer = peer_name(&stream);
         let (reader, writer) = stream.into_split();
         Ok(Connection {
             reader: Box::new(reader),
             writer: Box::new(writer),
-            peer: pid.map_or_else(
-                || "local process".to_owned(),
-                |pid| format!("local process {pid}"),
-            ),
+            peer,
             source: "local".to_owned(),
-            origin: Origin::SoleSocket,
+            origin: Origin::Main,
+            user: Some(User::Unchecked),
         })
+    }
+
+    pub(super) async fn accept_stream(&self) -> io::Result<UnixStream> {
+        let (stream, _) = self.socket.accept().await?;
+        Ok(stream)
+    }
+}
+
+/// The name of a client in the log.
+pub(super) fn peer_name(stream: &UnixStream) -> String {
+    match stream.peer_cred().ok().and_then(|credentials| credentials.pid()) {
+        Some(pid) => format!("local process {pid}"),
+        None => "local process".to_owned(),
     }
 }
 

@@ -326,6 +326,20 @@ impl Client {
         self.call(&Request::Event(event)).await
     }
 
+    /// Lists the agent's recent user events, newest first.
+    pub async fn list_events(&mut self) -> Result<Vec<ListedEvent>, ClientError> {
+        let answer: ListEventsResponse = self.fetch_extension(&Request::ListEvents).await?;
+        Ok(answer.events)
+    }
+
+    /// Begins or continues to ask the members about a user event, and waits a moment for their results.
+    pub async fn event_results(
+        &mut self,
+        request: EventResultsRequest,
+    ) -> Result<EventResultsResponse, ClientError> {
+        self.fetch_extension(&Request::EventResults(request)).await
+    }
+
     /// Installs, uses, removes or lists keys. The answer comes together with the agent's error text, which is empty for
     /// success. On an error, the answer tells which members failed.
     pub async fn keys(&mut self, request: KeyOperation) -> Result<(KeyResponse, String), ClientError> {
@@ -620,13 +634,6 @@ pub enum KeyOperation {
     Remove(Zeroizing<String>),
     /// Lists the keys of all members.
     List,
-}
-
-impl KeyOperation {
-    /// True if a member that misses this change may become unable to decrypt the messages of other members.
-    pub(crate) fn can_lock_out(&self) -> bool {
-        matches!(self, KeyOperation::Use(_) | KeyOperation::Remove(_))
-    }
 }
 
 impl fmt::Debug for KeyOperation {

@@ -110,34 +110,66 @@ pub async fn dial(address: &str, limit: Duration) -> Result<Box<dyn Stream>, Dia
     if let Some(path) = address.strip_prefix(UNIX_PREFIX) {
         return dial_unix(path, limit).await;
     }
-    let stream = dial_tcp(address, limit).await?;
-    // Without this option, requests take longer but still work.
-    let _ = stream.set_nodelay(true);
-    Ok(Box::new(stream))
+    Ok(Box::new(dial_tcp(address, limit).await?))
 }
 
-/// Connects to a host by TCP. All addresses of a host name are tried, IPv4 first, because an agent by default listens
-/// on 127.0.0.1.
+/// Connects to a host by TCP. Fails after `limit`.
 pub(crate) async fn dial_tcp(address: &str, limit: Duration) -> Result<TcpStream, DialError> {
-    let deadline = tokio::time::Instant::now() + limit;
-    if address.is_empty() {
-        return Err(DialError::NoAddress);
-    }
-    let (host, port) = split_host_port(address).map_err(|problem| DialError::Address {
-        address: address.to_owned(),
-        problem,
-    })?;
-    let port = parse_port(port)?;
+    TcpTarget::resolve(address, limit).await?.dial().await
+}
 
-    let targets = tokio::time::timeout_at(deadline, resolve(host, port))
-        .await
-        .map_err(|_| DialError::Timeout(format!("tcp: lookup {host}")))?
-        .ok_or_else(|| DialError::NoSuchHost(host.to_owned()))?;
-    let name = |target: &SocketAddr| match host {
-        "" => format!("tcp :{port}"),
-        _ => format!("tcp {target}"),
-    };
-    dial_any(&targets, deadline, name).await
+/// The socket addresses of a `HOST:PORT`, IPv4 first, because an agent by default listens on 127.0.0.1.
+#[derive(Debug)]
+pub(crate) struct TcpTarget {
+    addresses: Vec<SocketAddr>,
+    has_host: bool,
+    deadline: tokio::time::Instant,
+}
+
+impl TcpTarget {
+    /// Looks up the host. `limit` is the timeout for that and for [`TcpTarget::dial`] together.
+    pub(crate) async fn resolve(address: &str, limit: Duration) -> Result<TcpTarget, DialError> {
+        let deadline = tokio::time::Instant::now() + limit;
+        if address.is_empty() {
+            return Err(DialError::NoAddress);
+        }
+        let (host, port) = split_host_port(address).map_err(|problem| DialError::Address {
+            address: address.to_owned(),
+            problem,
+        })?;
+        let port = parse_port(port)?;
+
+        let addresses = tokio::time::timeout_at(deadline, resolve(host, port))
+            .await
+            .map_err(|_| DialError::Timeout(format!("tcp: lookup {host}")))?
+            .ok_or_else(|| DialError::NoSuchHost(host.to_owned()))?;
+        Ok(TcpTarget {
+            addresses,
+            has_host: !host.is_empty(),
+            deadline,
+        })
+    }
+
+    /// The address that is tried first. An agent with the same `HOST:PORT` listens there.
+    #[cfg(unix)]
+    pub(crate) fn first(&self) -> Option<SocketAddr> {
+        self.addresses.first().copied().map(wildcard_to_loopback)
+    }
+
+    /// Connects to the first address that answers.
+    pub(crate) async fn dial(&self) -> Result<TcpStream, DialError> {
+        let name = |target: &SocketAddr| {
+            if self.has_host {
+                format!("tcp {target}")
+            } else {
+                format!("tcp :{}", target.port())
+            }
+        };
+        let stream = dial_any(&self.addresses, self.deadline, name).await?;
+        // Without this option, requests take longer but still work.
+        let _ = stream.set_nodelay(true);
+        Ok(stream)
+    }
 }
 
 #[cfg(unix)]
@@ -251,7 +283,7 @@ fn parse_port(text: &str) -> Result<u16, DialError> {
     if text.is_empty() {
         return Ok(0);
     }
-    let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let digits = text.trim_prefix(['-', '+']);
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(DialError::UnknownPort(text.to_owned()));
     }

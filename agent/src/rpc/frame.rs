@@ -105,6 +105,14 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
+    /// Waits for the first byte of the next object, or for the end of the stream. Cancel safe.
+    pub async fn wait_for_data(&mut self) -> io::Result<()> {
+        if self.consumed == self.buffer.len() {
+            self.read_more().await?;
+        }
+        Ok(())
+    }
+
     /// Reads further bytes of the next object. Returns their number, which is 0 at the end of the stream. Cancel safe.
     pub async fn read_more(&mut self) -> io::Result<usize> {
         self.buffer.drain(..self.consumed);
@@ -132,6 +140,8 @@ pub fn scan(limit: usize) -> ValueScan {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -207,7 +217,7 @@ mod tests {
         assert_eq!(end(&[0x91; MSGPACK_DEPTH_MAX]), Ok(None));
         assert_eq!(end(&[0x91; MSGPACK_DEPTH_MAX + 1]), Err(Fault::Depth.into()));
         assert_eq!(end(&[0x81; 64]), Err(Fault::Depth.into()));
-        assert!(matches!(end(&[0x92, 0x01, 0xc1]), Err(CodecError::Malformed(_))));
+        assert_matches!(end(&[0x92, 0x01, 0xc1]), Err(CodecError::Malformed(_)));
     }
 
     #[tokio::test]

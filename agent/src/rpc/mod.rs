@@ -9,6 +9,9 @@ pub mod client;
 pub mod codec;
 pub mod dial;
 pub mod frame;
+pub(crate) mod key_step;
+#[cfg(unix)]
+pub(crate) mod local_agent;
 mod records;
 mod requests;
 mod rotate;
@@ -21,4 +24,5 @@ pub mod types {
     pub use super::records::*;
     pub use super::requests::*;
     pub use super::rotate::*;
+    pub use crate::results::types::*;
 }

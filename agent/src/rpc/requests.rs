@@ -127,6 +127,8 @@ requests! {
         "auth" => Auth(AuthRequest),
         /// Sends a user event.
         "event" => Event(EventRequest),
+        /// Asks the members what they did with a user event. Serf's agent does not know this command.
+        "event-results" => EventResults(EventResultsRequest),
         /// Marks a failed member as left.
         "force-leave" => ForceLeave(ForceLeaveRequest),
         /// Marks all members as left that have been failed for some time. Serf's agent does not know this command.
@@ -177,6 +179,8 @@ requests! {
         "leave" => Leave,
         /// Lists the keys of all members.
         "list-keys" => ListKeys,
+        /// Lists the recent user events. Serf's agent does not know this command.
+        "list-events" => ListEvents,
         /// Asks for the agent's statistics.
         "stats" => Stats,
         /// Lists the event handlers. Serf's agent does not know this command.
@@ -236,6 +240,18 @@ pub struct EventRequest {
     /// The payload. It may have any bytes, or none.
     #[serde(alias = "1", with = "payload")]
     pub payload: Vec<u8>,
+}
+
+/// The body of `event-results`. Without `event` and `send`, it continues the connection's last such request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct EventResultsRequest {
+    /// The ID of an event, or the name of which the newest event is meant.
+    pub event: Option<String>,
+    /// An event to send first.
+    pub send: Option<EventRequest>,
+    /// True to keep asking the members whose results are open.
+    pub wait: bool,
 }
 
 /// Body of `force-leave`.

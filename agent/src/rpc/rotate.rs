@@ -20,9 +20,10 @@ pub struct RotateRequest {
     pub cipher: String,
     /// For `switch`: a key that all members have, and return to while one of them is missing; or empty.
     pub fallback: Zeroizing<String>,
-    /// For `withdraw`: true to go on without members that are not alive.
+    /// For `withdraw`: true to go on without members that are not alive. For a single step: true to skip its checks.
     pub force: bool,
-    /// For `switch`, the new key. For `withdraw`, the fingerprint of a held-back key.
+    /// For `switch`, the new key. For `withdraw`, the fingerprint of a held-back key. For a single step, a key or a
+    /// fingerprint.
     pub key: Zeroizing<String>,
     /// For `start`, members that need not be alive. For `exclude`, the hosts that get the key.
     pub members: Vec<String>,
@@ -30,11 +31,14 @@ pub struct RotateRequest {
     pub old: Vec<Zeroizing<String>>,
     /// For `start`: how long to wait for a member that has just left, in nanoseconds; 0 to use `timeout`.
     pub rejoin_wait: u64,
+    /// For a single step: true for the checks of Serf's commands.
+    pub serf_form: bool,
     /// For `exclude`: the day of the theft. Only hosts that were known before it get the key.
     pub since: String,
-    /// For `start`: true to go on without the members that have left and stay off, which locks them out.
+    /// For `start` and `use`: true to go on without the members that have left and stay off, which locks them out.
     pub skip_left: bool,
-    /// For the actions that start a rotation: how long each stage waits for missing members, in nanoseconds.
+    /// For the actions that start a rotation: how long each stage waits for missing members, in nanoseconds. For a
+    /// single step: how long it waits for members that have just left.
     pub timeout: u64,
     /// For `exclude`: the stolen hosts.
     pub without: Vec<String>,
@@ -57,6 +61,12 @@ pub enum RotateAction {
     Exclude,
     /// Start to withdraw a held-back key.
     Withdraw,
+    /// Start a single step that installs a key.
+    Install,
+    /// Start a single step that makes a key the primary.
+    Use,
+    /// Start a single step that removes a key.
+    Remove,
     /// After `surveyed`: install the new key and make it the primary.
     Switch,
     /// After `switched`: remove the old keys.
@@ -92,16 +102,13 @@ pub struct RotateResponse {
     pub holders: u64,
     /// With `done`: the new key.
     pub key: Zeroizing<String>,
-    /// After `inspect`: the left members that a new primary key would lock out. With `stopped`: the same, if they are
-    /// the cause.
-    pub left: BTreeSet<String>,
     /// With `done` and `stopped`: the number of live members in the rotation.
     pub members: u64,
     /// After `inspect`: the fingerprints of the keys that members with several keys have installed last.
     pub newest: BTreeSet<String>,
     /// With `stopped`: the key that members encrypt with.
     pub primary: RotationPrimary,
-    /// With the cause `rival`, the name of the other leader if it is known. With `error`, the error.
+    /// With the cause `rival`, the name of the other leader if it is known. With `superseded` and `error`, the error.
     pub reason: String,
     /// For `start`: the rejoin wait that applies, in nanoseconds.
     pub rejoin_wait: u64,
@@ -111,9 +118,8 @@ pub struct RotateResponse {
     pub silent: BTreeSet<String>,
     /// With `began` and `stopped`: the stage.
     pub stage: RotationStage,
-    /// With the cause `error`: true if the agent's keys were changed by something else, so that the rotation must not
-    /// be resumed.
-    pub superseded: bool,
+    /// With `stepped`: the result.
+    pub step: StepResponse,
     /// With `surveyed`: the keys of all members.
     pub survey: KeyResponse,
     /// After `inspect`: the members that have failed to store their last key change.
@@ -149,6 +155,32 @@ pub enum RotateEvent {
     Done,
     /// The rotation has stopped.
     Stopped,
+    /// A single step has ended.
+    Stepped,
+}
+
+/// The result of a single step.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct StepResponse {
+    /// The answers of the members, unless the step was refused.
+    pub answers: KeyResponse,
+    /// Why the step has failed or was refused; empty after a success.
+    pub error: String,
+    /// True if the step was refused because no single key has its fingerprint.
+    pub is_key_unknown: bool,
+    /// True if the agent has changed nothing, because a member could be locked out.
+    pub is_refused: bool,
+    /// True if each member has said that the change survives its restart.
+    pub is_stored: bool,
+    /// The address of a member to join, if this host had missed the switch to the key.
+    pub rejoin: String,
+    /// After a refusal, or with `rejoin`: why each member is at risk, by name.
+    pub risks: BTreeMap<String, String>,
+    /// Those members that are listed as alive, but have not answered.
+    pub silent: BTreeSet<String>,
+    /// Warnings and advice for the operator.
+    pub warnings: Vec<String>,
 }
 
 /// See [`Stage`](fyrd_core::rotation::Stage).
@@ -187,6 +219,10 @@ pub enum StopCause {
     Refused,
     /// Another rotation runs at the same time.
     Rival,
+    /// The new primary key would lock out hosts that are offline.
+    Offline,
+    /// Something else has changed the agent's keys, so the rotation must not be resumed.
+    Superseded,
     /// Anything else.
     Error,
 }

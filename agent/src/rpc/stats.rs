@@ -46,6 +46,9 @@ pub const CONFIGURED_TAGS: Stat = stat(FYRD, "configured_tags");
 pub const STARTS_DRAINED: Stat = stat(FYRD, "starts_drained");
 #[cfg(unix)]
 pub const UID: Stat = stat(FYRD, "uid");
+/// A random number that tells whether two connections lead to the same process.
+#[cfg(unix)]
+pub const INSTANCE: Stat = stat(FYRD, "instance");
 
 /// The group about keys.
 pub const ENCRYPTION: &str = "encryption";
@@ -54,7 +57,8 @@ pub const HELD_BACK: Stat = stat(ENCRYPTION, "held_back");
 pub const HOST_KEY: Stat = stat(ENCRYPTION, "host_key");
 pub const KEY_WARNING: Stat = stat(ENCRYPTION, "key_warning");
 pub const RESTART_WARNING: Stat = stat(ENCRYPTION, "restart_warning");
-pub const RESTARTING: Stat = stat(ENCRYPTION, "restarting");
+/// Each agent that checks key changes itself has this statistic.
+pub const OFFLINE_KEY_HOLDERS: Stat = stat(ENCRYPTION, "offline_key_holders");
 pub const KEY_REFUSED_BY: Stat = stat(ENCRYPTION, "key_refused_by");
 pub const MISSED_KEY: Stat = stat(ENCRYPTION, "missed_key");
 pub const MISSED_KEY_AT: Stat = stat(ENCRYPTION, "missed_key_at");

@@ -15,7 +15,6 @@ mod system;
 mod system;
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
@@ -374,7 +373,7 @@ fn drain_in_background(mut output: Output) {
 }
 
 /// Logs one warning if the command runs for too long, and one if it is stopped. The future never completes.
-async fn warn_when_slow(command: &str, process_id: &OnceLock<u32>) -> Infallible {
+async fn warn_when_slow(command: &str, process_id: &OnceLock<u32>) -> ! {
     sleep(SLOW_SCRIPT_THRESHOLD).await;
     warn!(target: "agent", "Script '{command}' slow, execution exceeding {SLOW_SCRIPT_THRESHOLD:?}");
     if let Some(&id) = process_id.get() {

@@ -6,7 +6,6 @@
 //! writer. A killed agent cannot do that. So on Linux the script's end of the pipe is also open for reading,
 //! which prevents SIGPIPE until the next agent starts `cat`.
 
-use std::convert::Infallible;
 use std::io::PipeWriter;
 use std::time::{Duration, SystemTime};
 
@@ -99,7 +98,7 @@ pub(crate) async fn adopt(process: &Process, limit: Option<Duration>) -> bool {
 
 /// Warns at intervals that handlers are waiting for a script of the previous agent, which `what` describes.
 /// The warning says how to kill it, because another restart would not.
-pub(crate) async fn warn_periodically(process: &Process, what: &str) -> Infallible {
+pub(crate) async fn warn_periodically(process: &Process, what: &str) -> ! {
     let id = process.id;
     let cure = match (cfg!(windows), can_safely_kill(process)) {
         (true, _) => format!("taskkill /F /T /PID {id}"),

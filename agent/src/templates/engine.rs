@@ -18,6 +18,7 @@ use super::safe_name::safe_name;
 use super::view::{Entry, View};
 use crate::look_alike;
 use crate::pattern::pattern;
+use fyrd_core::escape::escaped;
 use fyrd_core::serf::Tags;
 use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
 use fyrd_runtime::members::{ready, tag_port};
@@ -81,8 +82,8 @@ fn environment(file: &str, diagnostics: &Arc<Diagnostics>) -> Result<Environment
             if !is_port {
                 diagnostics.warn(format!(
                     "skipping {}: its tag {key} is '{}', which is not a valid port (1 to 65535)",
-                    member.name.escape_debug(),
-                    value.escape_debug()
+                    escaped(&member.name),
+                    escaped(value)
                 ));
             }
             is_port

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use fyrd_core::escape::escaped;
 use minijinja::value::{Enumerator, Object, ObjectRepr, Value};
 
 use super::view::Entry;
@@ -35,9 +36,9 @@ impl Diagnostics {
     }
 
     fn record_tag_read(&self, member: &str, key: &str, value: Option<&String>) {
-        let member = member.escape_debug();
+        let member = escaped(member);
         let note = match value {
-            Some(value) => format!("tag {key}='{}' of member {member}", value.escape_debug()),
+            Some(value) => format!("tag {key}='{}' of member {member}", escaped(value)),
             None => format!("member {member} has no tag {key}"),
         };
         *self.last_read.lock().unwrap_or_else(PoisonError::into_inner) = Some(note);

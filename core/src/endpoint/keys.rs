@@ -39,7 +39,7 @@ impl Endpoint {
         if self
             .keys
             .as_ref()
-            .is_some_and(|keys| keys.manager.has_work(self.now))
+            .is_some_and(|keys| keys.manager.has_work(self.now) || self.node.has_keys_removed_by_peer())
         {
             self.with_key_manager(random, Manager::run_pending);
         }

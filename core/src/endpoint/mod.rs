@@ -18,6 +18,7 @@
 //! | tunnel | a long-lived TCP connection that carries a guest's datagrams if its network blocks UDP |
 //! | label | a cluster name in front of each packet; packets with another one are rejected |
 
+mod confirmation;
 mod datagrams;
 mod frames;
 mod key_probe;
@@ -52,6 +53,8 @@ use ping::Pings;
 use tunnels::Tunnels;
 
 pub use crate::node::{Addresses, Config, ConfigError, NatMode};
+#[doc(hidden)]
+pub use confirmation::KeyConfirmation;
 pub use ping_report::{PingError, PingId, PingReport, PingTarget, Route, TcpResult};
 pub use streams::Framing;
 #[doc(hidden)]
@@ -200,6 +203,7 @@ impl Endpoint {
         self.now = now;
         match event {
             LinkEvent::SendFailed { to, reason } => self.node.handle_send_failed(now, to, reason),
+            LinkEvent::Connected { id, at } => self.node.note_connected(now, id, at),
             LinkEvent::Listening { port, result } => {
                 if result.is_err() {
                     self.guest_ports.remove(&port);
@@ -319,6 +323,9 @@ impl Endpoint {
         }
         self.node.set_key_restriction(self.now, restriction);
         self.node.set_encrypted(self.keyring().is_some());
+        if let Some(ring) = self.envelope.enforced_keyring() {
+            self.node.set_keyring(self.now, ring);
+        }
         result
     }
 

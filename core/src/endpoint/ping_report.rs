@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::escape::escaped;
 use crate::node::Cause;
 
 /// The number of lost datagrams that is not reported, because every network loses one now and then.
@@ -30,7 +31,7 @@ pub enum PingTarget {
 #[non_exhaustive]
 pub enum PingError {
     /// No member has this name.
-    #[error("no member is named '{}'", .0.escape_debug())]
+    #[error("no member is named '{}'", escaped(.0))]
     UnknownMember(String),
     /// The address is a wildcard, a multicast or broadcast address, or has port 0.
     #[error("{0} is not a unicast address with a port")]

@@ -15,6 +15,7 @@ use crate::node::{Cause, ExchangeId, Failure, StreamId};
 use crate::serf::Packet;
 use crate::time::Time;
 use crate::wire::guest::CARRIER as TUNNEL_PREAMBLE;
+use crate::wire::message::Offer;
 use crate::wire::{Fault, StreamMessage};
 
 /// Finds the end of the message on a stream. It holds no key.
@@ -96,14 +97,23 @@ impl Endpoint {
         request: Result<Received, Unreadable>,
     ) -> Result<(), Rejection> {
         let request = request.map_err(Rejection::StreamFraming)?;
-        let opened = self.envelope.unseal_stream(from, request);
-        let mut opened = opened.map_err(Rejection::StreamEncryption)?;
-        let message = &opened.message().map_err(Rejection::StreamMalformed)?;
+        let opened = self.envelope.decrypt_stream_with_key(from, request);
+        let (mut opened, key) = opened.map_err(Rejection::StreamEncryption)?;
+        let mut message = opened.message().map_err(Rejection::StreamMalformed)?;
+
+        // A sender with another primary key may be unable to read the reply. If this node accepted its offer, it would
+        // list a host that is locked out as alive, again after each of its attempts.
+        if let StreamMessage::PushPull(preview) = &mut message
+            && key != self.envelope.reply_key()
+        {
+            preview.offer = Offer::default();
+        }
+
         match link {
-            Link::Gossip | Link::Source(_) => self.node.handle_stream(self.now, from, id, message),
+            Link::Gossip | Link::Source(_) => self.node.handle_stream(self.now, from, id, &message),
             Link::GuestPort(port) => self
                 .node
-                .handle_stream_to_guest(self.now, port, from, id, message),
+                .handle_stream_to_guest(self.now, port, from, id, &message),
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ mod network;
 mod pings;
 mod recovery;
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -135,23 +136,20 @@ fn poll_join_result(endpoint: &mut Endpoint, nonce: fn() -> NonceResult) -> usiz
 fn a_join_succeeds_only_with_the_same_key_and_label() {
     let seed = || start(config(2).with_label("blue"));
     let mut joiner = start(config(1).with_label("blue"));
-    assert!(matches!(run_join(&mut joiner, &mut seed()), (1, rejections) if rejections.is_empty()));
+    assert_matches!(run_join(&mut joiner, &mut seed()), (1, rejections) if rejections.is_empty());
     assert_eq!(joiner.node().known(), 2);
 
     let mut joiner = start(config(1).with_label("blue").with_keyring(ring(OTHER_KEY)));
     let (contacted, rejections) = run_join(&mut joiner, &mut seed());
     assert_eq!(contacted, 0);
-    assert!(matches!(
+    assert_matches!(
         rejections[..],
         [Rejection::StreamEncryption(Sealed::Mismatch(Mismatch::OtherKey))]
-    ));
+    );
     assert!(joiner.node().mismatch().is_some(), "the seed has said why");
 
     let (contacted, rejections) = run_join(&mut start(config(1)), &mut seed());
-    assert!(matches!(
-        (contacted, &rejections[..]),
-        (0, [Rejection::StreamFraming(_)])
-    ));
+    assert_matches!((contacted, &rejections[..]), (0, [Rejection::StreamFraming(_)]));
 }
 
 #[test]
@@ -163,7 +161,7 @@ fn a_stream_without_a_reply_is_closed() {
         &mut endpoint,
         envelope(KEY).close_request(nonce, plain).unwrap()
     ));
-    assert!(matches!(outputs(&mut endpoint)[..], [Output::Close(StreamId(1))]));
+    assert_matches!(outputs(&mut endpoint)[..], [Output::Close(StreamId(1))]);
 }
 
 #[test]
@@ -342,15 +340,14 @@ fn a_relay_forwards_only_packets_of_its_cluster() {
     let (mut gateway, id) = gateway_with_guest();
     let port = Link::GuestPort(GUEST_PORT);
     gateway.handle_datagram(Time::ZERO, port, addr(3), &mut port_request(OTHER_KEY, 0));
-    assert!(matches!(outputs(&mut gateway)[..], [Output::Rejected { .. }]));
+    assert_matches!(outputs(&mut gateway)[..], [Output::Rejected { .. }]);
     let packet = port_request(KEY, 0);
     gateway.handle_datagram(Time::ZERO, port, addr(3), &mut packet.clone());
     let mut relayed = Vec::new();
     put_source(addr(3), &mut relayed);
     relayed.extend(&packet);
     let expected = (id, frame(None, &relayed));
-    assert!(
-        matches!(&outputs(&mut gateway)[..], [Output::WriteTunnel { id, bytes }] if (*id, bytes.clone()) == expected)
+    assert_matches!(&outputs(&mut gateway)[..], [Output::WriteTunnel { id, bytes }] if (*id, bytes.clone()) == expected
     );
     assert_eq!(gateway.counters().bytes_relayed, packet.len() as u64);
 
@@ -358,8 +355,7 @@ fn a_relay_forwards_only_packets_of_its_cluster() {
     gateway.handle_tunnel(Time::ZERO, id, &frame(Some(addr(3)), &packet));
     assert!(outputs(&mut gateway).is_empty());
     gateway.handle_tunnel(Time::ZERO, id, &frame(Some(addr(1)), &packet));
-    assert!(
-        matches!(&outputs(&mut gateway)[..], [Output::Transmit { link, bytes, .. }] if *link == port && *bytes == packet)
+    assert_matches!(&outputs(&mut gateway)[..], [Output::Transmit { link, bytes, .. }] if *link == port && *bytes == packet
     );
 }
 
@@ -387,7 +383,7 @@ fn a_diagnostic_ping_rejects_addresses_that_are_not_unicast() {
         "10.0.0.2:0",
     ] {
         let started = endpoint.ping(at(0), &PingTarget::Address(to.parse().unwrap()));
-        assert!(matches!(started, Err(PingError::NotUnicast(_))), "{to}");
+        assert_matches!(started, Err(PingError::NotUnicast(_)), "{to}");
     }
     assert!(outputs(&mut endpoint).is_empty());
 }
@@ -488,11 +484,9 @@ fn each_stream_gets_either_one_reply_or_one_close() {
     }
 
     let found = outputs(&mut endpoint);
-    assert!(
-        matches!(
-            found[..],
-            [Output::Reply { id: StreamId(2), .. }, Output::Close(StreamId(1))]
-        ),
+    assert_matches!(
+        found[..],
+        [Output::Reply { id: StreamId(2), .. }, Output::Close(StreamId(1))],
         "{found:?}"
     );
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::ping_report::{PingId, PingReport};
 use crate::envelope::{Sealed, Unopened, Unreadable};
 use crate::node::{Effect, ExchangeId, StreamId};
+use crate::time::Time;
 use crate::wire::DecodeError;
 
 /// The local port, with its UDP socket and TCP listener, at which a packet arrives or leaves.
@@ -152,6 +153,14 @@ pub enum LinkEvent<'a> {
         to: SocketAddr,
         /// The error, for example `network is unreachable`.
         reason: &'a str,
+    },
+    /// The connection of an [`Output::Dial`] is established. A new member handles the user events from that moment on, so
+    /// report it before the exchange ends.
+    Connected {
+        /// The id from the output.
+        id: ExchangeId,
+        /// The time just before the request was written.
+        at: Time,
     },
     /// The result of an [`Output::Listen`].
     Listening {

@@ -174,6 +174,8 @@ fn refusal(error: DecodeError) -> Unreadable {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::wire::{Ack, PushPull, StreamMessage, finish_stream};
 
@@ -200,7 +202,7 @@ mod tests {
     fn a_reply_from_another_program_is_no_encryption_mismatch() {
         for reply in FOREIGN {
             let error = refuse(None, reply);
-            assert!(matches!(error, Unreadable::Dropped(_)), "{reply:?}: {error}");
+            assert_matches!(error, Unreadable::Dropped(_), "{reply:?}: {error}");
         }
     }
 

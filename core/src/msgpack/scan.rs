@@ -134,6 +134,8 @@ impl Header {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -145,6 +147,6 @@ mod tests {
         }
         assert_eq!(scan.advance(value), Ok(Some(value.len())));
         let mut scan = ValueScan::new(0, MSGPACK_DEPTH_MAX, value.len() - 1);
-        assert!(matches!(scan.advance(value), Err(Fault::TooMany { .. })));
+        assert_matches!(scan.advance(value), Err(Fault::TooMany { .. }));
     }
 }

@@ -14,7 +14,7 @@ use super::{DeadLink, Node, Site};
 use crate::serf::coordinate::distance;
 use crate::serf::measures::SerfMeasures;
 use crate::serf::memory::Marks;
-use crate::serf::{Member, MemberStatus, Refusal, Stats, Tags};
+use crate::serf::{EventKey, EventStage, KeptEvent, Member, MemberStatus, Refusal, Stats, Tags};
 use crate::swim::Outage;
 use crate::swim::measures::SwimMeasures;
 use crate::swim::profile::Profile;
@@ -208,6 +208,24 @@ impl Node {
         self.serf.fetched_before()
     }
 
+    /// The user events that wait for the join, and then the others that this node keeps, from the highest Lamport time down.
+    #[doc(hidden)]
+    pub fn kept_events(&self) -> impl Iterator<Item = KeptEvent<'_>> {
+        self.serf.kept_events()
+    }
+
+    /// The stage of a peer's event that is not among [`Node::kept_events`].
+    #[doc(hidden)]
+    pub fn stage_of_unkept_event(&self, key: &EventKey) -> EventStage {
+        self.serf.stage_of_unkept_event(key)
+    }
+
+    /// Returns true while this node knows of user events that it has yet to fetch or deliver.
+    #[doc(hidden)]
+    pub fn is_behind_with_events(&self) -> bool {
+        self.serf.is_behind_with_events()
+    }
+
     /// A lower bound on the number of other members' user events that were lost, and can no longer be
     /// fetched.
     pub fn missed_events(&self) -> u64 {
@@ -319,12 +337,6 @@ impl Node {
     #[doc(hidden)]
     pub fn snapshot_keeps_old_key(&self) -> bool {
         self.serf.snapshot_keeps_old_key()
-    }
-
-    /// Returns true if there is a snapshot, and it lacks part of this node's current state.
-    #[doc(hidden)]
-    pub fn has_unstored_state(&self) -> bool {
-        self.output_hold.has_unstored_state()
     }
 
     /// The current incarnation and Lamport clocks.

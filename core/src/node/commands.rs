@@ -7,9 +7,11 @@ use tracing::warn;
 use super::event_waits::{AcceptedEvent, EventProgress};
 use super::leave::{Broadcast, Leave, Step};
 use super::{CommandId, Node};
+use crate::serf::KeyQueryOwner;
 use crate::serf::{Answer, Command, NoAnswer, QueryKey, Tags};
 use crate::swim::queue::Token;
 use crate::time::Time;
+use crate::wire::rotation::Extras;
 
 /// The first version of the Serf protocol that has queries.
 const MIN_PROTOCOL_WITH_QUERIES: u8 = 4;
@@ -94,7 +96,10 @@ impl Node {
                 let started = self.serf.send_request(now, &member, payload);
                 self.answer_command(id, started.map_or_else(Answer::Failed, Answer::query_started));
             }
-            Command::Keys { op, key } => self.serf.key_query(now, id, op, &key),
+            Command::Keys { op, key } => {
+                let owner = KeyQueryOwner::User(id);
+                self.serf.key_query(now, owner, op, &key, &Extras::default());
+            }
             Command::Respond {
                 ltime,
                 id: query,

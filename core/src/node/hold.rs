@@ -19,10 +19,11 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::deferred::DeferredCommit;
+use super::optional::OptionalCommits;
 use super::{CommandId, Effect, StoreStatus, StreamId};
 use crate::outbox::Outbox;
 use crate::serf::Answer;
-use crate::serf::memory::{Commit, Marks, Record};
+use crate::serf::memory::{Commit, InstallRecord, Marks, Record};
 use crate::serf::{Outgoing, Packet};
 use crate::time::Time;
 
@@ -56,6 +57,7 @@ pub(super) struct OutputHold {
     /// True if anything was recorded since the last commit.
     has_uncommitted_records: bool,
     deferred: DeferredCommit,
+    optional: OptionalCommits,
     /// The number of live members.
     live_members: usize,
     /// True if the node is recording its full state for a rebuilt store, and not only changes.
@@ -113,6 +115,7 @@ impl OutputHold {
             broadcast_clocks_commit: 0,
             has_uncommitted_records: false,
             deferred: DeferredCommit::default(),
+            optional: OptionalCommits::new(stored),
             live_members: 0,
             is_recording_full_state: false,
             is_leaving: false,
@@ -144,6 +147,10 @@ impl OutputHold {
             self.broadcast_clocks = announced;
             self.broadcast_clocks_commit = self.clocks_commit;
             self.deferred.commit_now(now);
+            self.optional.require();
+        }
+        if self.optional.deadline().is_some_and(|deadline| deadline <= now) {
+            self.request_commit(now);
         }
         if self.hold_deadline().is_some_and(|deadline| deadline <= now) {
             self.give_up_on_slow_disk();
@@ -200,15 +207,29 @@ impl OutputHold {
         self.released.pop_front()
     }
 
-    /// Like [`OutputHold::poll_commit`], but precedes a commit with a new number by `last_record`.
-    pub fn poll_commit_with(&mut self, last_record: impl FnOnce() -> Record) -> Option<Effect> {
+    /// Like [`OutputHold::poll_commit`], but precedes a commit with a new number by the record of `install`, and decides
+    /// whether it is optional. `max_lag` says how far the stored query clock may fall behind.
+    pub fn poll_commit_with(
+        &mut self,
+        install: impl FnOnce() -> InstallRecord,
+        max_lag: impl FnOnce() -> u64,
+    ) -> Option<Effect> {
         let last_commit = self.last_commit;
-        let effect = self.poll_commit()?;
-        if self.last_commit == last_commit {
-            return Some(effect);
+        let mut commit = match self.poll_commit()? {
+            Effect::Commit(commit) if commit.number != last_commit => commit,
+            other => return Some(other),
+        };
+
+        // While the disk is behind, messages leave without waiting for their commit.
+        if commit.hurry || self.disk != DiskState::Healthy {
+            self.optional.require();
         }
-        self.released.push_back(effect.into());
-        Some(Effect::Record(last_record()))
+        let install = install();
+        commit.is_optional = self
+            .optional
+            .finish_commit(self.now, commit.marks, install, max_lag);
+        self.released.push_back(Effect::Commit(commit).into());
+        Some(Effect::Record(Record::Install(install)))
     }
 
     /// The next commit for the store, preceded by its deferred records. Call this after all effects have gone
@@ -246,6 +267,7 @@ impl OutputHold {
             marks: self.clocks,
             left: self.is_leaving,
             hurry,
+            is_optional: false,
         }))
     }
 
@@ -259,6 +281,9 @@ impl OutputHold {
                     self.disk = DiskState::Healthy;
                 }
                 let stored = self.last_stored_commit;
+                if stored >= self.last_commit {
+                    self.optional.stop_waiting();
+                }
                 for queue in [&mut self.datagrams, &mut self.streams] {
                     while let Some(held) = queue.pop_front_if(|held| held.commit <= stored) {
                         self.released.push_back(held.item.into());
@@ -283,7 +308,7 @@ impl OutputHold {
     }
 
     /// True if there is a store, and it lacks part of the node's current state.
-    pub fn has_unstored_state(&self) -> bool {
+    fn has_unstored_state(&self) -> bool {
         self.has_store && self.next_commit() > self.last_stored_commit
     }
 
@@ -312,6 +337,8 @@ impl OutputHold {
     pub fn request_commit(&mut self, now: Time) {
         self.has_uncommitted_records = true;
         self.deferred.commit_now(now);
+        self.optional.require();
+        self.optional.stop_waiting();
     }
 
     /// Commits at once, and asks the store to flush without delay. Returns the number of that commit, which also covers
@@ -366,7 +393,10 @@ impl OutputHold {
         } else {
             None
         };
-        commit.into_iter().chain(self.hold_deadline()).min()
+        [commit, self.hold_deadline(), self.optional.deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// The time when the oldest held entry will have waited for [`DISK_WAIT_TIMEOUT`].
@@ -412,12 +442,16 @@ impl OutputHold {
 
     /// Adds a record to the next commit if the store needs it. Returns the record unless it is dropped or deferred.
     fn filter_record(&mut self, record: Record) -> Option<Record> {
-        let is_about_member = matches!(record, Record::Member(_) | Record::ForgetMember(_));
+        let is_about_member = matches!(
+            record,
+            Record::Member(_) | Record::ForgetMember(_) | Record::KeyHolder(_) | Record::ForgetKeyHolder(_)
+        );
         let is_deferred = is_about_member && !self.is_recording_full_state;
         if self.disk == DiskState::Failed || (is_deferred && self.is_leaving) {
             return None;
         }
         self.has_uncommitted_records = true;
+        self.optional.note_record(&record);
         if is_deferred {
             self.deferred.push(self.now, record);
             return None;
@@ -429,6 +463,10 @@ impl OutputHold {
     /// Gives up waiting for a slow disk: releases all held output, and holds none until the disk has caught
     /// up.
     fn give_up_on_slow_disk(&mut self) {
+        // The disk would never catch up with an optional commit.
+        if self.optional.deadline().is_some() {
+            self.request_commit(self.now);
+        }
         self.disk = DiskState::Behind(self.next_commit());
         self.deferred.commit_now(self.now);
         self.release_all();

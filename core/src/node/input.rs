@@ -128,6 +128,8 @@ impl Node {
     /// [holds the reply](Node::holds_reply), the caller closes the stream.
     pub fn handle_stream(&mut self, now: Time, from: SocketAddr, id: StreamId, message: &StreamMessage<'_>) {
         let cx = &mut self.shared.at(now, &mut self.serf);
+        let offered = self.swim.accepted_offer(cx, from, message);
+        let message = offered.as_ref().unwrap_or(message);
         self.swim.choose_address_for_reply(cx, message);
         self.announce_address_change(now);
 
@@ -152,6 +154,12 @@ impl Node {
             self.swim.gateway_mut().hold_stream(cx, port, id, from, message);
         }
         self.finish_input(now);
+    }
+
+    /// Notes that the connection of an exchange was established at `at`. This causes no output.
+    pub(crate) fn note_connected(&mut self, now: Time, id: ExchangeId, at: Time) {
+        self.swim
+            .note_connected(&self.shared.at(now, &mut self.serf), id, at);
     }
 
     /// Handles the end of an exchange that this node has requested: the reply, `None` if it expected none, or the

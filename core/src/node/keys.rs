@@ -7,14 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fyrd_keys::Fingerprint;
+use fyrd_keys::{Fingerprint, Keyring};
 
 use super::{KeyringId, Node};
 use crate::serf::Packet;
-use crate::serf::keyring::{KeyRestriction, KeyringResult, MissedPrimaryKeyChange};
-use crate::serf::{QueryKey, QueryOwner, QueryParams, REJOIN_WAIT};
+use crate::serf::keyring::{KeyBytes, KeyOp, KeyRestriction, KeyringResult, MissedPrimaryKeyChange, Storage};
+use crate::serf::memory::{KeyHolder, KeyMark};
+use crate::serf::{CommandId, KeyQueryOwner, QueryKey, QueryOwner, QueryParams, REJOIN_WAIT};
 use crate::time::Time;
-use crate::wire::rotation::Claim;
+use crate::wire::rotation::Extras;
 use crate::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_datagram, decode_stream};
 
 impl Node {
@@ -54,9 +55,22 @@ impl Node {
         self.serf.stop_key_change_retries(cause);
     }
 
-    /// The lease claim in a key query, if the query is a step of a rotation.
-    pub(crate) fn rotation_lease_claim(&self, id: KeyringId) -> Option<Claim> {
-        self.serf.rotation_lease_claim(id)
+    /// Fyrd's fields in a key query that has yet to be answered.
+    pub(crate) fn key_query_extras(&self, id: KeyringId) -> Extras {
+        self.serf.key_query_extras(id)
+    }
+
+    /// Gossips a key query for a single step of a rotation. The key management gets the answer to `id`.
+    pub(crate) fn send_step_query(
+        &mut self,
+        now: Time,
+        id: CommandId,
+        op: KeyOp,
+        key: &KeyBytes,
+        extras: &Extras,
+    ) {
+        self.serf.key_query(now, KeyQueryOwner::Step(id), op, key, extras);
+        self.finish_input(now);
     }
 
     pub(crate) fn answer_key_query(
@@ -65,8 +79,9 @@ impl Node {
         id: KeyringId,
         result: &KeyringResult,
         remark: &str,
+        storage: Option<Storage>,
     ) {
-        self.serf.answer_key_query(id, result, remark);
+        self.serf.answer_key_query(id, result, remark, storage);
         self.finish_input(now);
     }
 
@@ -100,16 +115,56 @@ impl Node {
         self.serf.left_within(now, window)
     }
 
-    /// The left members that a change of the primary key would lock out, and that no operator has written off.
+    /// The hosts that have failed or left, and that a new primary key would lock out. They may no longer be listed.
     #[doc(hidden)]
-    pub fn left_without_exemption(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.serf.left_without_exemption()
+    pub fn absent_key_holders(&self) -> Vec<KeyHolder> {
+        self.serf.absent_key_holders()
     }
 
-    /// Records that the members that have left have missed this change of the primary key.
-    pub(crate) fn handle_primary_key_change(&mut self, now: Time, old: Fingerprint, new: Fingerprint) {
-        self.serf.handle_primary_key_change(old, new);
+    /// The primary key, if it has further such holders, whose names this node has dropped.
+    pub(crate) fn overflowed_key(&self) -> Option<Fingerprint> {
+        self.serf.overflowed_key()
+    }
+
+    /// This node's entry for a host that has failed, has left or was removed.
+    pub(crate) fn key_holder(&self, name: &str) -> Option<&KeyHolder> {
+        self.serf.key_holder(name)
+    }
+
+    pub(crate) fn may_have_serf_peer(&self) -> bool {
+        self.serf.may_have_serf_peer()
+    }
+
+    /// Tells the node which keys it has.
+    pub(crate) fn set_keyring(&mut self, now: Time, ring: &Keyring) {
+        self.serf.set_keyring(ring);
         self.finish_input(now);
+    }
+
+    /// Tells the node that those keys have reached the disk.
+    pub(crate) fn note_stored_keyring(&mut self, now: Time) {
+        self.serf.note_stored_keyring();
+        self.finish_input(now);
+    }
+
+    /// Records that a key query has installed or removed a key.
+    pub(crate) fn add_key_mark(&mut self, now: Time, mark: KeyMark) {
+        self.serf.add_key_mark(mark);
+        self.finish_input(now);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn key_history(&self) -> Option<&crate::serf::memory::KeyHistory> {
+        self.serf.key_history()
+    }
+
+    pub(crate) fn has_keys_removed_by_peer(&self) -> bool {
+        self.serf.has_keys_removed_by_peer()
+    }
+
+    /// Takes the secondary keys that a peer has reported as removed.
+    pub(crate) fn take_keys_removed_by_peer(&mut self) -> Vec<KeyMark> {
+        self.serf.take_keys_removed_by_peer()
     }
 
     /// Evidence that this node or another member has missed a change of the primary key, if there is any.

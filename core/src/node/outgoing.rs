@@ -57,7 +57,7 @@ impl Node {
     fn poll_commit(&mut self) -> Option<Effect> {
         let serf = &self.serf;
         self.output_hold
-            .poll_commit_with(|| serf.install_record(self.now))
+            .poll_commit_with(|| serf.install_record(self.now), || serf.max_stored_clock_lag())
     }
 
     /// While UDP is blocked, a guest reaches its gateway through a TCP tunnel. Returns the next datagram that

@@ -3,6 +3,7 @@
 //!
 //! See [`crate::node`] for the terms *gateway* and *guest*.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -215,7 +216,7 @@ fn a_query_larger_than_a_packet_is_refused_despite_a_higher_limit() {
         run_until_answered(&mut node, Time::ZERO, id).1
     };
 
-    assert!(matches!(ask(1100), Answer::QueryStarted { .. }));
+    assert_matches!(ask(1100), Answer::QueryStarted { .. });
     let refused = "query exceeds limit of 1361 bytes".to_owned();
     assert_eq!(ask(1361), Answer::Failed(refused));
 }
@@ -444,10 +445,10 @@ fn a_second_leave_completes_together_with_the_first() {
     );
     let end = Time::ZERO + first_takes;
     submit(&mut node, end, 3, user_event());
-    assert!(matches!(
+    assert_matches!(
         run_until_answered(&mut node, end, CommandId(3)).1,
         Answer::Failed(_)
-    ));
+    );
 }
 
 #[test]

@@ -286,7 +286,7 @@ mod tests {
     fn a_member_filter_can_list_1000_long_names_beside_other_patterns() {
         let name = |n: u32| format!("ip-10-1-{}-{}.eu-west-1.compute.internal", n / 250, n % 250);
         let names = Vec::from_iter((0..1000).map(|n| regex::escape(&name(n)))).join("|");
-        for pattern in [format!("^({names})$"), crate::re2::anchor(&names)] {
+        for pattern in [format!("^({names})$"), crate::re2::anchor(&names).unwrap()] {
             let mut budget = Budget::for_member_filter();
             let regex = budget.compile(&pattern).unwrap();
             assert!(regex.is_match(&name(999)) && !regex.is_match(&name(1000)));

@@ -21,16 +21,48 @@ pub fn compile(pattern: &str) -> Result<Regex, String> {
 
 /// Compiles a pattern that must match a whole text; see [`anchor`].
 pub fn whole(pattern: &str) -> Result<Regex, String> {
-    compile(&anchor(pattern))
+    compile(&anchor(pattern)?)
 }
 
 /// Makes a pattern match only whole texts, so that `web|db` does not select `webhook`, as it does in Serf. A leading `*`
 /// stands for any text, which is what Serf's `^*` amounts to.
-pub fn anchor(pattern: &str) -> String {
-    match pattern.strip_prefix('*') {
-        Some(rest) => format!("^(?:(?s:.*){rest})$"),
-        None => format!("^(?:{pattern})$"),
+pub fn anchor(pattern: &str) -> Result<String, String> {
+    let (any_start, rest) = match pattern.strip_prefix('*') {
+        Some(rest) => ("(?s:.*)", rest),
+        None => ("", pattern),
+    };
+
+    if closes_unopened_group(rest) {
+        return Err(format!("error parsing regexp: unopened group: `{pattern}`"));
     }
+    Ok(format!("^(?:{any_start}{rest})$"))
+}
+
+/// Returns true for a pattern such as `web)|(db`, which would end the group between the anchors. A parser would take
+/// memory that no [`Budget`] has allowed yet.
+fn closes_unopened_group(pattern: &str) -> bool {
+    let mut rest = pattern.chars().peekable();
+    let mut skipped = String::new();
+    let mut depth = 0_usize;
+    while let Some(ch) = rest.next() {
+        match ch {
+            '\\' => {
+                if rest.next() == Some('Q') {
+                    quote(&mut rest, &mut skipped);
+                }
+            }
+            '[' => rewrite_class(&mut rest, &mut skipped),
+            '(' => {
+                open_group(&mut rest, &mut skipped);
+                depth += 1;
+            }
+            ')' if depth == 0 => return true,
+            ')' => depth -= 1,
+            _ => {}
+        }
+        skipped.clear();
+    }
+    false
 }
 
 fn build(rewritten: &str, limit: usize) -> Result<Regex, regex::Error> {
@@ -255,6 +287,17 @@ mod tests {
             let regex = whole(pattern).unwrap();
             let matched = Vec::from_iter(texts.into_iter().filter(|text| regex.is_match(text)));
             assert_eq!(matched, expected, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_cannot_escape_from_its_anchors() {
+        for pattern in ["web)|(db", "*web)|(db", "(a))(b", "(?P<a[>))|(db"] {
+            let expected = format!("error parsing regexp: unopened group: `{pattern}`");
+            assert_eq!(whole(pattern).unwrap_err(), expected);
+        }
+        for pattern in [r"web\)", "web[)]", r"\Qweb)\E", r"(web\))|(db)"] {
+            assert!(whole(pattern).unwrap().is_match("web)"), "{pattern}");
         }
     }
 

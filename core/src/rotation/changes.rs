@@ -74,6 +74,10 @@ impl<R> ChangeQueue<R> {
         self.waiting.insert(place, (request, receipt));
     }
 
+    pub fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.saving.is_none()
+    }
+
     /// The number of queued changes other than key queries.
     pub fn queued_step_count(&self) -> usize {
         let front = self
@@ -140,13 +144,7 @@ impl<R> ChangeQueue<R> {
                 .set_key_restriction(cx.now, KeyRestriction::for_keyring(Some(&ring)));
         }
 
-        if let Some(old) = cx.ring.as_ref().map(Keyring::primary)
-            && old != ring.primary()
-        {
-            cx.node
-                .handle_primary_key_change(cx.now, old.fingerprint(), ring.primary().fingerprint());
-        }
-
+        cx.node.set_keyring(cx.now, &ring);
         *cx.ring = Some(ring);
         self.results.push_back((receipt, Ok(())));
 

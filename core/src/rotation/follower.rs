@@ -9,19 +9,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fyrd_keys::{Key, Keyring};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::changes::{ChangeQueue, KEYRING_LOCKED, KeyEdit, Request};
-use super::lease::{Lease, Owner};
+use super::lease::{Lease, LeaseHolder};
 use super::messages::{
     self, Binding, CONTROL_STEP, Challenge, Control, MISSING_KEY_REASONS, REFUSAL_PREFIX, Reply, Status, Step,
 };
 use super::{Change, Context, Job, JobId, Output};
 use crate::node::KeyringId;
 use crate::serf::QueryKey;
-use crate::serf::keyring::{self, HELD_BACK, HOLDS_BACK, KeyBytes, KeyList, KeyOp, KeyringResult};
+use crate::serf::keyring::{self, HELD_BACK, HOLDS_BACK, KeyBytes, KeyList, KeyOp, KeyringResult, Storage};
+use crate::serf::memory::KeyMark;
 use crate::time::Time;
-use crate::wire::rotation::{Claim, Term};
+use crate::wire::rotation::{Claim, Extras, Term};
 use crate::wire::{KeyResponse, ext};
 
 /// How long this node accepts a key that was encrypted for its current challenge. During the first half of
@@ -53,7 +54,10 @@ impl<Q> Source<Q> {
 #[derive(Debug)]
 enum ReplyTarget {
     Operator(u64),
-    Query(Source<KeyringId>, Option<Claim>),
+    /// A key query, and what to record once it has succeeded.
+    Query(Source<KeyringId>, Extras, Option<KeyMark>),
+    /// A removal that this node has missed. It needs no reply.
+    MissedRemoval(KeyMark),
     Step(Confirmation),
 }
 
@@ -103,6 +107,10 @@ pub(super) struct Follower {
     run_id: Option<u64>,
     /// True if the last keyring change is in effect but has not reached the disk.
     is_unsaved: bool,
+    /// What the caller has last reported about the stored keyring.
+    storage: Storage,
+    /// The listings that wait for the caller's next such report.
+    waiting_for_storage: Vec<(Source<KeyringId>, Extras)>,
     /// Set if the last input changed the keyring or the lease on behalf of another node. The caller passes it
     /// to the rotation that this node leads.
     pub interference: Option<Interference>,
@@ -124,19 +132,51 @@ impl Follower {
         self.finish_change(cx, Ok(()));
     }
 
+    /// Answers the listings that have asked about the storage. Their keys and the storage belong to the same run.
+    pub fn handle_storage(&mut self, cx: &mut Context<'_>, storage: Storage) {
+        self.storage = storage;
+        self.is_unsaved &= storage == Storage::Failing;
+        for (source, extras) in std::mem::take(&mut self.waiting_for_storage) {
+            self.answer_listing(cx, source, extras);
+        }
+    }
+
+    /// Removes the secondary keys that a peer has reported as removed. During another change, that is left to the next
+    /// push/pull, because the change may install one of them again.
+    pub fn apply_missed_removals(&mut self, cx: &mut Context<'_>) {
+        let removals = cx.node.take_keys_removed_by_peer();
+        if removals.is_empty() || !self.changes.is_idle() || self.lease.holder(cx).is_some() {
+            return;
+        }
+
+        for removal in removals {
+            let is_meant = |key: &&Key| key.fingerprint() == removal.key;
+            let key = cx.ring.iter().flat_map(Keyring::keys).find(is_meant).cloned();
+            if let Some(key) = key {
+                info!(target: "agent", "Other members have removed the key {}; removing it here too", removal.key);
+                let request = Request::Query {
+                    op: KeyOp::Remove,
+                    key: KeyBytes(key.to_wire()),
+                    always_save: false,
+                };
+                self.queue_change(cx, request, ReplyTarget::MissedRemoval(removal));
+            }
+        }
+    }
+
     fn finish_change(&mut self, cx: &mut Context<'_>, result: Result<(), String>) {
         if let Some(receipt) = self.changes.reply_target_of_pending_change(cx)
             && result.is_ok()
         {
             let query = match receipt {
-                ReplyTarget::Query(Source::Peer(id), _) => Some(*id),
+                ReplyTarget::Query(Source::Peer(id), ..) => Some(*id),
                 _ => None,
             };
             cx.node.stop_key_change_retries(query);
             cx.node.set_missed_primary_key_change(None);
             self.interference = match receipt {
-                ReplyTarget::Query(Source::Local(_), _) => None,
-                ReplyTarget::Query(..) => Some(Interference::Query),
+                ReplyTarget::Query(Source::Local(_), ..) => None,
+                ReplyTarget::Query(..) | ReplyTarget::MissedRemoval(_) => Some(Interference::Query),
                 ReplyTarget::Step(step) if step.reply_to.is_local() => None,
                 ReplyTarget::Step(_) | ReplyTarget::Operator(_) => Some(Interference::Takeover),
             };
@@ -144,6 +184,9 @@ impl Follower {
 
         if self.changes.finish_save(cx, result) {
             self.challenge = None;
+        }
+        if !self.is_unsaved {
+            cx.node.note_stored_keyring(cx.now);
         }
         self.send_results(cx);
     }
@@ -159,9 +202,9 @@ impl Follower {
         source: Source<KeyringId>,
         op: KeyOp,
         key: KeyBytes,
-        claim: Option<Claim>,
+        extras: Extras,
     ) {
-        let refusal = match (&claim, self.lease.holder(cx)) {
+        let refusal = match (&extras.claim, self.lease.holder(cx)) {
             _ if op != KeyOp::List && has_held_back_key(cx) => Some(HELD_BACK.to_owned()),
             (Some(claim), _) if op == KeyOp::List && claim.term == Term::Last => None,
             (Some(claim), _) => {
@@ -176,23 +219,35 @@ impl Follower {
             (None, _) => None,
         };
         if let Some(reason) = refusal {
-            self.answer_query(cx, source, claim, Err(reason));
+            self.answer_query(cx, source, extras, Err(reason));
             return;
         }
 
+        if op == KeyOp::List && extras.report.storage {
+            if self.waiting_for_storage.is_empty() {
+                cx.shared.outputs.push_back(Output::CheckStorage);
+            }
+            self.waiting_for_storage.push((source, extras));
+            return;
+        }
         if op == KeyOp::List {
-            let list = keyring::apply(cx.ring.as_mut(), op, &key);
-            self.answer_query(cx, source, claim, list);
+            self.answer_listing(cx, source, extras);
             return;
         }
 
         // A leader repeats the installation to learn whether the disk has recovered.
-        let always_save = claim.is_none() || self.is_unsaved && op == KeyOp::Install;
+        let always_save = extras.claim.is_none() || self.is_unsaved && op == KeyOp::Install;
+        let mark = mark_of_query(cx, source, op, &key);
         self.queue_change(
             cx,
             Request::Query { op, key, always_save },
-            ReplyTarget::Query(source, claim),
+            ReplyTarget::Query(source, extras, mark),
         );
+    }
+
+    fn answer_listing(&mut self, cx: &mut Context<'_>, source: Source<KeyringId>, extras: Extras) {
+        let list = keyring::apply(cx.ring.as_mut(), KeyOp::List, &KeyBytes::default());
+        self.answer_query(cx, source, extras, list);
     }
 
     /// Handles a request of an exclusive rotation.
@@ -262,7 +317,8 @@ impl Follower {
             wants_status: false,
             is_last: false,
         };
-        if let Some(confirmation) = self.claim_lease(cx, Owner::Exclusive(key.clone()), leader, confirmation)
+        if let Some(confirmation) =
+            self.claim_lease(cx, LeaseHolder::Exclusive(key.clone()), leader, confirmation)
         {
             self.queue_change(
                 cx,
@@ -336,8 +392,8 @@ impl Follower {
             wants_status: true,
             is_last: false,
         };
-        let exclusive = Owner::Exclusive(key.clone());
-        let withdrawal = |rotation| Owner::Ordinary {
+        let exclusive = LeaseHolder::Exclusive(key.clone());
+        let withdrawal = |rotation| LeaseHolder::Ordinary {
             rotation,
             is_non_preemptible: true,
         };
@@ -396,7 +452,7 @@ impl Follower {
     fn claim_lease(
         &mut self,
         cx: &mut Context<'_>,
-        owner: Owner,
+        owner: LeaseHolder,
         leader: &str,
         step: Confirmation,
     ) -> Option<Confirmation> {
@@ -422,15 +478,29 @@ impl Follower {
         while let Some((receipt, result)) = self.changes.poll(cx) {
             match receipt {
                 ReplyTarget::Operator(id) => cx.shared.outputs.push_back(Output::Changed { id, result }),
-                ReplyTarget::Query(source, claim) => {
+                ReplyTarget::Query(source, extras, mark) => {
+                    if let (Some(mark), Ok(())) = (mark, &result) {
+                        self.record_mark(cx, mark);
+                    }
                     // Only a gossiped query can arrive again after a crash. A rotation's are sent directly.
-                    if claim.is_none() {
+                    if extras.claim.is_none() {
                         cx.node.persist_handled_queries();
                     }
-                    self.answer_query(cx, source, claim, result.map(|()| KeyList::default()));
+                    self.answer_query(cx, source, extras, result.map(|()| KeyList::default()));
                 }
+                ReplyTarget::MissedRemoval(mark) => match result {
+                    Ok(()) => self.record_mark(cx, mark),
+                    Err(reason) => warn!(target: "agent", "Failed to remove the key {}: {reason}", mark.key),
+                },
                 ReplyTarget::Step(confirmation) => self.send_confirmation(cx, confirmation, result),
             }
+        }
+    }
+
+    /// A crash undoes an unsaved removal. With a record of it, the key would then look like one that an operator has put back.
+    fn record_mark(&self, cx: &mut Context<'_>, mark: KeyMark) {
+        if !(mark.is_removed && self.is_unsaved) {
+            cx.node.add_key_mark(cx.now, mark);
         }
     }
 
@@ -438,12 +508,12 @@ impl Follower {
         &mut self,
         cx: &mut Context<'_>,
         source: Source<KeyringId>,
-        claim: Option<Claim>,
+        Extras { claim, report }: Extras,
         result: KeyringResult,
     ) {
         let remark = match &claim {
             Some(_) => Reply::Done(self.status(cx)).to_string(),
-            None => cx.ring.as_ref().map(describe_held_back_keys).unwrap_or_default(),
+            None => cx.ring.as_ref().map_or_default(describe_held_back_keys),
         };
         if let Some(claim) = claim.filter(|claim| claim.term == Term::Last && result.is_ok()) {
             self.lease.release(&lease_owner(&claim));
@@ -451,7 +521,13 @@ impl Follower {
 
         let number = match source {
             Source::Peer(id) => {
-                cx.node.answer_key_query(cx.now, id, &result, &remark);
+                let storage = if self.is_unsaved {
+                    Storage::Failing
+                } else {
+                    self.storage
+                };
+                let storage = report.storage.then_some(storage);
+                cx.node.answer_key_query(cx.now, id, &result, &remark, storage);
                 return;
             }
             Source::Local(number) => number,
@@ -480,7 +556,7 @@ impl Follower {
     /// Sends the result of a step to the leader, encrypted with the rotation's key.
     fn send_confirmation(&mut self, cx: &mut Context<'_>, step: Confirmation, result: Result<(), String>) {
         if step.is_last && result.is_ok() {
-            self.lease.release(&Owner::Exclusive(step.key.clone()));
+            self.lease.release(&LeaseHolder::Exclusive(step.key.clone()));
         }
         let text = match result {
             Ok(()) => {
@@ -534,8 +610,24 @@ fn associated_data(cx: &Context<'_>, kind: &str, step: &str, leader: &str, chall
     Binding::new(&cx.shared.label, step, (leader, cx.node.local_name()), challenge).context(kind)
 }
 
-fn lease_owner(claim: &Claim) -> Owner {
-    Owner::Ordinary {
+/// What to remember about a query that installs or removes a key.
+fn mark_of_query(cx: &Context<'_>, source: Source<KeyringId>, op: KeyOp, key: &KeyBytes) -> Option<KeyMark> {
+    if !matches!(op, KeyOp::Install | KeyOp::Remove) {
+        return None;
+    }
+    Some(KeyMark {
+        key: Key::from_wire(&key.0).ok()?.fingerprint(),
+        ltime: match source {
+            Source::Peer(id) => id.ltime(),
+            // The time of the leader's requests to the other members.
+            Source::Local(_) => cx.node.stats().query_time.saturating_sub(1),
+        },
+        is_removed: op == KeyOp::Remove,
+    })
+}
+
+fn lease_owner(claim: &Claim) -> LeaseHolder {
+    LeaseHolder::Ordinary {
         rotation: claim.rotation,
         is_non_preemptible: claim.term != Term::Open,
     }

@@ -21,7 +21,7 @@ pub const LEASE: Duration = Duration::from_secs(15);
 
 /// The rotation that holds or requests a lease.
 #[derive(Clone, Debug)]
-pub(super) enum Owner {
+pub(super) enum LeaseHolder {
     Ordinary {
         rotation: u64,
         /// True if it is about to remove keys. Another leader's exclusive rotation cannot preempt it then.
@@ -31,11 +31,13 @@ pub(super) enum Owner {
     Exclusive(Key),
 }
 
-impl Owner {
-    fn is_same_rotation(&self, other: &Owner) -> bool {
+impl LeaseHolder {
+    fn is_same_rotation(&self, other: &LeaseHolder) -> bool {
         match (self, other) {
-            (Owner::Ordinary { rotation, .. }, Owner::Ordinary { rotation: other, .. }) => rotation == other,
-            (Owner::Exclusive(key), Owner::Exclusive(other)) => key == other,
+            (LeaseHolder::Ordinary { rotation, .. }, LeaseHolder::Ordinary { rotation: other, .. }) => {
+                rotation == other
+            }
+            (LeaseHolder::Exclusive(key), LeaseHolder::Exclusive(other)) => key == other,
             _ => false,
         }
     }
@@ -47,7 +49,7 @@ pub(super) struct Lease(Option<Grant>);
 /// A lease that this node has granted.
 #[derive(Debug)]
 struct Grant {
-    owner: Owner,
+    owner: LeaseHolder,
     leader: String,
     is_local_leader: bool,
     /// The leader's status and incarnation at the last renewal. The lease ends early if either changes.
@@ -60,7 +62,13 @@ type LeaderState = (Option<MemberStatus>, Option<u32>);
 impl Lease {
     /// Grants or renews the lease, or fails with [`Reply::Busy`]. `is_own` is true if this node is the
     /// leader.
-    pub fn claim(&mut self, cx: &Context<'_>, owner: Owner, leader: &str, is_own: bool) -> Result<(), Reply> {
+    pub fn claim(
+        &mut self,
+        cx: &Context<'_>,
+        owner: LeaseHolder,
+        leader: &str,
+        is_own: bool,
+    ) -> Result<(), Reply> {
         let mut is_own = is_own;
         if let Some(grant) = self.valid_grant(cx) {
             // An agent leads one rotation at a time, so a new claim means that its previous one has ended.
@@ -73,13 +81,13 @@ impl Lease {
                 // An exclusive rotation has priority, because even the stolen host can start an ordinary
                 // rotation.
                 (
-                    Owner::Ordinary {
+                    LeaseHolder::Ordinary {
                         is_non_preemptible: is_firm,
                         ..
                     },
-                    Owner::Exclusive(_),
+                    LeaseHolder::Exclusive(_),
                 ) => !is_firm || is_successor,
-                (Owner::Exclusive(_), Owner::Ordinary { .. }) => false,
+                (LeaseHolder::Exclusive(_), LeaseHolder::Ordinary { .. }) => false,
                 _ => is_successor,
             };
             if !takes_over {
@@ -116,7 +124,7 @@ impl Lease {
     }
 
     /// Ends the lease if `owner` holds it, unless this node is its leader.
-    pub fn release(&mut self, owner: &Owner) {
+    pub fn release(&mut self, owner: &LeaseHolder) {
         self.0
             .take_if(|grant| grant.owner.is_same_rotation(owner) && !grant.is_local_leader);
     }
@@ -142,8 +150,8 @@ mod tests {
     use super::*;
     use crate::rotation::testing::{Cluster, NEW, key};
 
-    fn ordinary(rotation: u64, is_firm: bool) -> Owner {
-        Owner::Ordinary {
+    fn ordinary(rotation: u64, is_firm: bool) -> LeaseHolder {
+        LeaseHolder::Ordinary {
             rotation,
             is_non_preemptible: is_firm,
         }
@@ -153,7 +161,7 @@ mod tests {
     /// its own lease.
     #[test]
     fn another_leader_can_preempt_a_lease_only_to_lock_out_a_host() {
-        let exclusive = || Owner::Exclusive(key(NEW));
+        let exclusive = || LeaseHolder::Exclusive(key(NEW));
         // The local node is "a", so a second claim that arrives from a peer under that name is forged.
         for (first, is_firm, second, owner, is_granted) in [
             ("b", false, "b", ordinary(2, false), true),

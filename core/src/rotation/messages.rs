@@ -22,18 +22,11 @@ pub(super) const REFUSAL_PREFIX: &[u8] = b"no ";
 pub(super) const MISSING_KEY_REASONS: [&str; 2] =
     ["this agent has no new key", "the request is for a different key"];
 
-/// The prefix of every challenge. Without it, a leader of 0.1.24 neither renews the follower's lease nor sends it
-/// revocations.
-const CHALLENGE_PREFIX: &[u8; 4] = b"fyr2";
-
 /// A random value to which an encrypted message is bound, so that it cannot be replayed.
 pub(super) type Challenge = [u8; 16];
 
 /// The step name under which a [`Control`] order is authenticated.
 pub(super) const CONTROL_STEP: &str = "control";
-
-/// The plaintext of the `use` and `remove` orders. A follower of 0.1.24 reports its [`Status`] only if that is not empty.
-pub(super) const STATUS_REQUEST: &str = "status";
 
 /// A step of an exclusive rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,10 +98,9 @@ impl<'a> Binding<'a> {
 }
 
 pub(super) fn generate_challenge(cx: &mut Context<'_>) -> Result<Challenge, String> {
+    let random = (cx.random)()?;
     let mut challenge = Challenge::default();
-    let (mark, random) = challenge.split_at_mut(CHALLENGE_PREFIX.len());
-    mark.copy_from_slice(CHALLENGE_PREFIX);
-    random.copy_from_slice(&(cx.random)()?);
+    challenge[..random.len()].copy_from_slice(&random);
     Ok(challenge)
 }
 

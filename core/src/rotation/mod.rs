@@ -21,18 +21,24 @@
 //! | `changes` | the queue of keyring changes, each of which takes effect once it is saved |
 //! | `follower`, `lease` | which key requests are accepted, and which rotation may change the keyring |
 //! | `leader` | drives all members through the steps of a rotation |
+//! | `single` | leads one step by itself, such as `keys use` |
+//! | `lockout`, `holders` | whether a step would lock out a member, or a host that is offline |
 //! | `messages` | the messages between a leader and its followers |
 
 mod changes;
 mod follower;
+mod holders;
 mod leader;
 mod lease;
+mod lockout;
 mod messages;
+mod single;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 mod types;
 
 pub use lease::LEASE;
+pub use lockout::{KeyCount, Survey};
 pub use messages::{Binding, NOTE_MAX, Step};
 pub use types::*;
 
@@ -48,6 +54,7 @@ use crate::serf::Event;
 use crate::time::Time;
 use follower::{Follower, Source};
 use leader::{Leader, RequestId};
+use single::StepLeader;
 
 /// The default rejoin wait of the key commands, and the longest one of `use` and `remove`.
 #[doc(hidden)]
@@ -116,6 +123,7 @@ pub(crate) struct Manager {
     follower: Follower,
     leader: Option<Leader>,
     queued_rotation: Option<QueuedRotation>,
+    single_steps: Vec<StepLeader>,
 }
 
 /// A rotation that was requested while this node was leading another one. It may start when that one ends.
@@ -139,7 +147,8 @@ impl Manager {
     }
 
     pub fn next_deadline(&self) -> Option<Time> {
-        self.leader.as_ref().map(Leader::next_deadline)
+        let steps = self.single_steps.iter().filter_map(StepLeader::next_deadline);
+        steps.chain(self.leader.as_ref().map(Leader::next_deadline)).min()
     }
 
     pub fn has_work(&self, now: Time) -> bool {
@@ -152,6 +161,11 @@ impl Manager {
             self.handle_input(cx, input);
             self.check_interference(cx);
         }
+        self.follower.apply_missed_removals(cx);
+        self.advance_single_steps(cx, |step, cx| {
+            let is_due = step.next_deadline().is_some_and(|due| due <= cx.now);
+            if is_due { step.poll(cx) } else { None }
+        });
         if let Some(leader) = &mut self.leader
             && leader.next_deadline() <= cx.now
             && let Some(result) = leader.run_pass(cx, &mut self.follower)
@@ -171,8 +185,15 @@ impl Manager {
     pub fn handle_effect(&mut self, cx: &mut Context<'_>, effect: Effect) {
         match effect {
             Effect::Keyring { id, op, key } => {
-                let claim = cx.node.rotation_lease_claim(id);
-                self.follower.handle_query(cx, Source::Peer(id), op, key, claim);
+                let extras = cx.node.key_query_extras(id);
+                self.follower.handle_query(cx, Source::Peer(id), op, key, extras);
+            }
+            Effect::Answer { id, answer } => {
+                let mut answer = Some(answer);
+                self.advance_single_steps(cx, |step, cx| {
+                    let answer = answer.take_if(|_| step.command_id() == id)?;
+                    step.handle_answer(cx, answer)
+                });
             }
             Effect::QueryUpdate(update) => {
                 if let Some(leader) = &mut self.leader {
@@ -197,6 +218,21 @@ impl Manager {
 
         self.check_interference(cx);
         self.deliver_local_responses(cx);
+    }
+
+    /// Calls `advance` for each single step, and ends those for which it returns a final report.
+    fn advance_single_steps(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut advance: impl FnMut(&mut StepLeader, &mut Context<'_>) -> Option<Progress>,
+    ) {
+        self.single_steps.retain_mut(|step| {
+            let Some(result) = advance(step, cx) else {
+                return true;
+            };
+            report_progress(cx, step.id(), result);
+            false
+        });
     }
 
     /// Ends the local leader's rotation if something else has changed the keyring or taken the lease.
@@ -226,15 +262,25 @@ impl Manager {
             Input::Change { id, change } => self.follower.handle_operator_change(cx, id, change),
             Input::Saved(result) => self.follower.handle_saved(cx, result),
             Input::Unsaved => self.follower.handle_unsaved(cx),
+            Input::Storage(storage) => self.follower.handle_storage(cx, storage),
             Input::JobDone { id, result } => match &mut self.leader {
                 Some(leader) if leader.is_in_flight(RequestId::Job(id)) => {
                     leader.handle_encrypted_key(cx, id, result)
                 }
                 _ => self.follower.handle_job(cx, id, result),
             },
+            Input::Start {
+                id,
+                plan: Plan::Single(step),
+                timeout,
+            } => self.single_steps.push(StepLeader::new(cx.now, id, step, timeout)),
             Input::Start { id, plan, timeout } => self.start(cx, id, plan, timeout),
             Input::Command { id, command } => {
                 let is_cancel = matches!(command, Command::Cancel);
+                self.advance_single_steps(cx, |step, _| {
+                    (is_cancel && step.id() == id)
+                        .then(|| Progress::Stopped(Stop::at_start(Cause::Cancelled)))
+                });
                 if let Some(leader) = self.leader.as_mut().filter(|leader| leader.id() == id) {
                     if is_cancel
                         && !leader.is_ending()

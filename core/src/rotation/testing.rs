@@ -8,9 +8,10 @@ use fyrd_keys::Key;
 
 use super::*;
 use crate::node::NodeConfig;
-use crate::serf::keyring::{self, KeyBytes, KeyRestriction};
+use crate::serf::keyring::{self, KeyBytes, KeyRestriction, Storage};
 use crate::serf::{Outgoing, Packet, QueryUpdateKind};
 use crate::swim::profile::Profile;
+use crate::wire::key_reports::WireKeyReport;
 use crate::wire::message::{Alive, Dead};
 use crate::wire::rotation::Term;
 use crate::wire::{KeyResponse, Message, Scratch, SerfMessage, decode_datagram, ext};
@@ -86,8 +87,13 @@ impl Host {
     pub fn with_profile(name: &str, place: usize, profile: &str) -> Host {
         let mut profile = Profile::builtin(profile).unwrap();
         profile.probe_interval = Duration::ZERO;
-        let mut node = Node::new(NodeConfig::new(name, addr(place), profile, 1), Time::ZERO).unwrap();
+        let mut node = Node::new(
+            NodeConfig::new(name, addr(place), profile, 1 + place as u64),
+            Time::ZERO,
+        )
+        .unwrap();
         node.set_encrypted(true);
+        node.set_keyring(Time::ZERO, &ring(&[OLD]));
 
         Host {
             now: Time::ZERO,
@@ -135,6 +141,7 @@ impl Host {
     pub fn set_ring(&mut self, ring: Keyring) {
         self.node
             .set_key_restriction(self.now, KeyRestriction::for_keyring(Some(&ring)));
+        self.node.set_keyring(self.now, &ring);
         self.ring = Some(ring);
     }
 
@@ -196,6 +203,10 @@ impl Host {
                     self.manager.push(Input::JobDone { id, result });
                 }
                 Some(Output::Progress { id, progress }) => self.progress.push((id, progress)),
+                Some(Output::CheckStorage) => self.manager.push(Input::Storage(match self.disk {
+                    Disk::Works => Storage::Durable,
+                    _ => Storage::Failing,
+                })),
                 Some(Output::Changed { .. }) => {}
             }
         }
@@ -205,7 +216,7 @@ impl Host {
         let request = match effect {
             Effect::Keyring { id, op, .. } => {
                 let op = format!("{op:?}").to_lowercase();
-                match self.node.rotation_lease_claim(*id) {
+                match self.node.key_query_extras(*id).claim {
                     Some(claim) if claim.term == Term::Last => format!("last {op}"),
                     _ => op,
                 }
@@ -286,7 +297,8 @@ impl Cluster {
                 {
                     let sender = hosts.iter().find(|host| host.node.local_name() == from);
                     (sender.unwrap().edit_response)(&mut response);
-                    *payload = keyring::encode_response(response).to_vec();
+                    *payload =
+                        keyring::encode_response_with_report(response, WireKeyReport::of(payload)).to_vec();
                 }
                 hosts[place].record_request(&effect);
                 hosts[place].with_manager(|manager, cx| manager.handle_effect(cx, effect));

@@ -3,14 +3,16 @@
 //! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key* and *lease*.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 use fyrd_keys::{Fingerprint, Key, Keyring};
 
 use super::REJOIN_WAIT;
-use crate::serf::keyring::KeyBytes;
+use crate::serf::keyring::{KeyBytes, Storage};
 use crate::serf::{KeyReport, MemberStatus};
+use crate::time::Time;
 
 /// Identifies a rotation across the cluster. The caller generates it at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,6 +38,8 @@ pub enum Input {
     /// The result of an [`Output::Save`] that has not reached the disk yet. The keyring is used anyway.
     #[doc(hidden)]
     Unsaved,
+    /// The result of an [`Output::CheckStorage`]. Also report it before each [`Input::Saved`], unless it is always durable.
+    Storage(Storage),
     /// The result of an [`Output::Job`].
     JobDone {
         /// The id of the job.
@@ -43,7 +47,7 @@ pub enum Input {
         /// The job's output, or an error message for the operator who runs the rotation.
         result: Result<KeyBytes, String>,
     },
-    /// Makes this node lead a rotation. Its last [`Progress`] is `Done` or `Stopped`.
+    /// Makes this node lead a rotation. It ends with a [final](Progress::is_final) report.
     Start {
         /// The identity of the rotation.
         id: RotationId,
@@ -72,6 +76,8 @@ pub enum Output {
         /// A description of the change, for the log.
         what: String,
     },
+    /// Find out whether the keyring survives a restart and can be saved again, and report [`Input::Storage`].
+    CheckStorage,
     /// The result of an [`Input::Change`].
     Changed {
         /// The id of the input.
@@ -178,6 +184,136 @@ pub enum Plan {
         /// True to proceed without the members that are not alive.
         is_forced: bool,
     },
+    /// Performs one stage of an ordinary rotation, unless that could lock a member out. It takes no leases, so any number can
+    /// run at once. The rotation's timeout limits its wait for members that have just left.
+    Single(SingleStep),
+}
+
+/// The installation, use or removal of one key on all members.
+#[derive(Clone, Debug)]
+pub struct SingleStep {
+    /// What to do.
+    pub verb: Verb,
+    /// The key.
+    pub key: KeyChoice,
+    /// Which lock-outs the operator accepts.
+    pub options: StepOptions,
+}
+
+/// What a [`SingleStep`] does with its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verb {
+    /// Adds it to the keyrings.
+    Install,
+    /// Makes it the primary key.
+    Use,
+    /// Removes it.
+    Remove,
+}
+
+/// The key of a [`SingleStep`].
+#[derive(Clone, Debug)]
+pub enum KeyChoice {
+    /// This key.
+    Key(Key),
+    /// The key with this fingerprint, which a member must have.
+    Fingerprint(Fingerprint),
+}
+
+/// The options of a [`SingleStep`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StepOptions {
+    /// True to proceed even if members would be locked out.
+    pub is_forced: bool,
+    /// True to proceed without the hosts that have left or are no longer listed.
+    pub skip_left: bool,
+    /// True for one of Serf's commands. It ignores Serf members that have left, and lists keys only if it has to.
+    pub is_serf_form: bool,
+    /// The step does not wait for members that left before this time.
+    pub waits_since: Time,
+}
+
+/// Why a [`SingleStep`] has changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Objection {
+    /// No member has a key with the fingerprint, or several keys have it.
+    UnknownKey,
+    /// Other members refuse this host's key, so the members that seem to be missing may be healthy.
+    LockedOut {
+        /// True if the request would reveal its key to the hosts that are locked out too, which may have been excluded.
+        reveals_key: bool,
+        /// The members that seem to be missing.
+        unconfirmed: Doubts,
+    },
+    /// Not all members have listed their keys. The names are missing if they are not known.
+    Unconfirmed(Doubts),
+    /// Members lack the key to use, or any common key besides the one to remove.
+    Lacking {
+        /// The key that they lack; `None` if its cipher is unknown.
+        key: Option<Key>,
+        /// The number of members that have not listed it.
+        lacking: usize,
+        /// The number of members that were asked.
+        asked: usize,
+        /// True if some lists were truncated, and may hide the key.
+        is_uncertain: bool,
+    },
+    /// Some members, but not all, encrypt with the key to remove.
+    StillPrimary {
+        /// The number of those members.
+        users: usize,
+        /// The number of members that were asked.
+        asked: usize,
+    },
+    /// These members cannot store their keys, so a restart would lock them out.
+    Unsaved(Doubts),
+    /// These hosts are offline, and still have the present primary key.
+    Offline(Doubts),
+}
+
+/// The result of a [`SingleStep`] that was sent to the members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StepReport {
+    /// The members' answers. The step has succeeded if all have agreed.
+    pub report: KeyReport,
+    /// True if the step has removed a key that no member had.
+    pub has_removed_nothing: bool,
+    /// True if the members' keys were not checked, because listing them could crash Serf.
+    pub has_skipped_listing: bool,
+    /// The member to join, if this host had missed the switch to the key.
+    pub rejoin: Option<SocketAddr>,
+    /// In that case, the members that have not listed their keys.
+    pub unconfirmed: Doubts,
+}
+
+impl StepReport {
+    /// Returns true if each member has said that the change survives its restart.
+    pub fn is_stored_by_all(&self) -> bool {
+        let mut answers = self.report.answers.values();
+        answers.all(|answer| answer.storage == Some(Storage::Durable))
+    }
+}
+
+impl Verb {
+    /// The name of the command.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Verb::Install => "install",
+            Verb::Use => "use",
+            Verb::Remove => "remove",
+        }
+    }
+}
+
+impl KeyChoice {
+    /// The fingerprint of the key.
+    pub fn fingerprint(&self) -> Fingerprint {
+        match self {
+            KeyChoice::Key(key) => key.fingerprint(),
+            KeyChoice::Fingerprint(fingerprint) => *fingerprint,
+        }
+    }
 }
 
 impl Plan {
@@ -233,6 +369,18 @@ pub enum Progress {
     },
     /// The rotation has stopped without completing.
     Stopped(Stop),
+    /// A single step has ended.
+    Stepped(Result<Box<StepReport>, Objection>),
+}
+
+impl Progress {
+    /// Returns true for the last report of a rotation.
+    pub fn is_final(&self) -> bool {
+        matches!(
+            self,
+            Progress::Done { .. } | Progress::Stopped(_) | Progress::Stepped(_)
+        )
+    }
 }
 
 /// A stage of a rotation. All members confirm it before the next one begins.
@@ -276,6 +424,15 @@ pub enum Doubt {
     /// The member has the new key only in memory, because it cannot write to its snapshot.
     #[error("cannot store the new key")]
     Unsaved,
+    /// The host has failed or left, and the leader no longer lists it, or never has.
+    #[error("offline, and no longer listed")]
+    Offline,
+    /// The member knows of more such hosts than it can name.
+    #[error("is alive, and knows of further offline hosts: run 'fyrd force-leave -failed-for=1s' on it")]
+    KnowsMoreOffline,
+    /// The member has seen too many such hosts to remember them all.
+    #[error("is alive, and has lost count of the offline hosts: only -skip-left helps")]
+    HasDroppedHolders,
 }
 
 /// The state in which a rotation has stopped.
@@ -331,7 +488,7 @@ pub enum Cause {
     Timeout,
     /// Members have refused a step.
     Refused,
-    /// Members that have left have not returned within the rejoin wait, and the new primary key would lock them out.
+    /// The new primary key would lock out hosts that have left or are no longer listed.
     MembersLeft,
     /// Another rotation is running. Holds the name of its leader, or an empty string if that is unknown.
     Rival(String),

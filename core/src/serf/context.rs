@@ -13,9 +13,10 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tracing::warn;
 
 use super::broadcasts::Broadcasts;
+use super::key_history::OwnKeys;
 use super::keyring::{KeyRestriction, MissedPrimaryKeyChange};
 use super::measures::SerfMeasures;
-use super::memory::Record;
+use super::memory::{KeyHistory, Record};
 use super::types::{Answer, CommandId, Effect, Event, Outgoing, Packet};
 use super::{NodeConfig, SwimRequest, Timer};
 use crate::outbox::Outbox;
@@ -37,6 +38,7 @@ pub(super) struct Context {
     pub facts: Facts,
     /// True if this node has begun to leave.
     pub is_leaving: bool,
+    pub keys: OwnKeys,
     pub key_restriction: KeyRestriction,
     /// True if this node has a keyring, and rejects plaintext.
     pub is_encrypted: bool,
@@ -70,6 +72,7 @@ impl Context {
             overhead,
             facts,
             is_leaving: false,
+            keys: OwnKeys::default(),
             key_restriction: KeyRestriction::Unrestricted,
             is_encrypted: false,
             missed_primary_key_change: None,
@@ -101,6 +104,24 @@ impl Context {
 
     pub fn emit_event(&mut self, event: Event) {
         self.emit(Effect::Event(Arc::new(event)));
+    }
+
+    /// Changes the key history, if there is one, and stores the result.
+    pub fn update_key_history(&mut self, change: impl FnOnce(&mut KeyHistory)) {
+        let Some(mut history) = self.keys.history.clone() else {
+            return;
+        };
+        change(&mut history);
+        if self.keys.history.as_ref() != Some(&history) {
+            self.keys.history = Some(history);
+            self.record_key_history();
+        }
+    }
+
+    pub fn record_key_history(&mut self) {
+        if let Some(history) = self.keys.history.clone() {
+            self.emit_record(|| Record::KeyHistory(history));
+        }
     }
 
     pub fn answer_command(&mut self, id: CommandId, answer: Answer) {

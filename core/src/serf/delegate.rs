@@ -458,6 +458,9 @@ impl Serf {
         self.events.flags(&self.cx).add_to(&mut out);
         if self.cx.is_repair_enabled() {
             add_failures(self.members.wire_failures(self.cx.now), &mut out);
+            if let Some(removals) = self.cx.keys.removals() {
+                removals.add_to(&mut out);
+            }
         }
         out
     }
@@ -475,6 +478,7 @@ impl Serf {
         self.members.clock.witness(remote.ltime.saturating_sub(1));
         self.queries.clock.witness(remote.query_ltime.saturating_sub(1));
         self.queries.sync_clocks(&mut self.cx);
+        self.merge_removed_keys(state);
 
         let is_first = !self.members.has_completed_push_pull();
         self.members.mark_push_pull_completed(&mut self.cx);

@@ -24,6 +24,7 @@ mod context;
 mod delegate;
 mod events;
 mod join;
+mod key_history;
 mod keys;
 #[doc(hidden)]
 pub mod lamport;
@@ -48,13 +49,15 @@ pub use config::NodeConfig;
 #[doc(hidden)]
 pub use events::Startup;
 pub use events::{DEFERRED_BYTES_MAX, EVENT_HASHES_MAX, EVENT_RING_BYTES_MAX, HELD_EVENT_BYTES_MAX};
+#[doc(hidden)]
+pub use events::{EventKey, EventStage, KeptEvent};
 pub use join::Refusal;
 pub use keys::{MAX_OPEN_QUERIES, host_keys};
 pub use limits::USER_EVENT_HARD_LIMIT;
 pub use members::{MAX_RECENT_INTENTS, coordinate};
 pub(crate) use members::{MemberEntry, Members, REJOIN_WAIT};
-pub(crate) use queries::QueryOwner;
 pub use queries::{CACHED_ANSWER_BYTES_MAX, MAX_OWN_QUERIES, PAST_DEADLINE};
+pub(crate) use queries::{KeyQueryOwner, QueryOwner};
 pub use responses::{PING_QUERY, STREAM_ANSWER_MAX};
 pub use types::keyring::{self, INTERNAL_PREFIX, KeyReport};
 pub use types::{memory, *};
@@ -74,13 +77,14 @@ use crate::serf::keyring::{HELD_BACK, KeyBytes, KeyOp, KeyRestriction, KeyringRe
 use crate::serf::keys::Keys;
 use crate::serf::measures::SerfMeasures;
 use crate::serf::members::{MemberId, MemberList};
-use crate::serf::memory::{Marks, MemberRecord, PersistedState, Record};
+use crate::serf::memory::{InstallRecord, Marks, MemberRecord, PersistedState, Record};
 use crate::serf::queries::Queries;
 use crate::swim::delegate::{Contact, Delegate, JoinId};
 use crate::swim::members::Facts;
 use crate::swim::queue::Token;
 use crate::time::Time;
 use crate::wire::WireCoordinate;
+use crate::wire::rotation::Extras;
 
 /// A request from the Serf layer to the SWIM layer, which the node forwards.
 #[derive(Debug)]
@@ -111,6 +115,9 @@ pub(crate) enum SwimRequest {
     /// Write this member to the snapshot. The SWIM layer adds its incarnation.
     Record(Arc<str>),
 }
+
+/// A quarter of the default window of Lamport times, because other hosts may not share a larger one.
+const STORED_CLOCK_LAG_MAX: u64 = 128;
 
 /// The timers of the Serf layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -185,6 +192,8 @@ impl Serf {
         cx.set_timer(reconnect_interval, Timer::Reconnect);
         cx.set_timer(cx.config.profile.serf.queue_check_interval, Timer::CheckQueues);
 
+        cx.keys.history.clone_from(&persisted.key_history);
+        members.restore_key_holders(persisted);
         for record in &persisted.members {
             members.restore(&mut cx, record);
         }
@@ -450,35 +459,38 @@ impl Serf {
             .start(&mut self.cx, &self.members, &mut self.keys, params, owner, to)
     }
 
-    /// Asks every member to change or list its keyring. The command is answered once all members have
-    /// answered, or when the query times out.
-    pub fn key_query(&mut self, now: Time, command: CommandId, op: KeyOp, key: &KeyBytes) {
-        let report = KeyReport {
-            nodes: self.members.iter().filter(|entry| !entry.is_gone()).count(),
-            ..KeyReport::default()
-        };
-        if matches!(
+    /// Asks every member to change or list its keyring. `owner` is answered once all members have answered, or when the
+    /// query times out.
+    pub(crate) fn key_query(
+        &mut self,
+        now: Time,
+        owner: KeyQueryOwner,
+        op: KeyOp,
+        key: &KeyBytes,
+        extras: &Extras,
+    ) {
+        let holds_back = matches!(
             self.cx.key_restriction,
             KeyRestriction::SecondaryHeldBack | KeyRestriction::PrimaryHeldBack
-        ) && op != KeyOp::List
-        {
-            self.answer(command, Answer::Failed(HELD_BACK.to_owned()));
+        );
+        if holds_back && op != KeyOp::List {
+            owner.answer(&mut self.cx, Answer::Failed(HELD_BACK.to_owned()));
             return;
         }
 
-        if let Err(reason) = self.start_query(
-            now,
-            &Keys::query_params(op, key),
-            QueryOwner::Keys { command, report },
-            None,
-        ) {
-            self.answer(command, Answer::Failed(reason));
+        let report = KeyReport {
+            nodes: self.members.live_count(),
+            ..KeyReport::default()
+        };
+        let params = Keys::query_params(op, key, extras);
+        if let Err(reason) = self.start_query(now, &params, QueryOwner::Keys { owner, report }, None) {
+            owner.answer(&mut self.cx, Answer::Failed(reason));
         }
     }
 
     /// Answers a key query with the result of its [`Effect::Keyring`].
     pub(crate) fn handle_keyring(&mut self, id: KeyringId, result: &KeyringResult) {
-        self.answer_key_query(id, result, "");
+        self.answer_key_query(id, result, "", None);
     }
 
     /// Answers a query that was delivered as an event. A query can be answered only once.
@@ -611,6 +623,18 @@ impl Serf {
         self.events.fetched_before()
     }
 
+    pub(crate) fn kept_events(&self) -> impl Iterator<Item = KeptEvent<'_>> {
+        self.events.kept(&self.cx)
+    }
+
+    pub(crate) fn stage_of_unkept_event(&self, key: &EventKey) -> EventStage {
+        self.events.stage_of_unkept(key)
+    }
+
+    pub(crate) fn is_behind_with_events(&self) -> bool {
+        self.events.is_behind(&self.cx)
+    }
+
     /// A lower bound for the number of user events that never arrived.
     pub fn missed_events(&self) -> u64 {
         self.events.missed_count()
@@ -677,15 +701,25 @@ impl Serf {
         }
     }
 
+    /// How far the stored query clock may fall behind. After a crash of all hosts, the next query may
+    /// have the stored time. Fyrd accepts any time in its window, but a restarted Serf none that it has seen.
+    pub(crate) fn max_stored_clock_lag(&self) -> u64 {
+        if self.members.may_list_serf() {
+            return 0;
+        }
+        let window = self.config().profile.serf.query_buffer;
+        (window as u64 / 4).min(STORED_CLOCK_LAG_MAX)
+    }
+
     /// The snapshot record of this install.
-    pub(crate) fn install_record(&self, now: Time) -> Record {
-        Record::Install(self.events.install_record(now))
+    pub(crate) fn install_record(&self, now: Time) -> InstallRecord {
+        self.events.install_record(now)
     }
 
     /// Emits that record, which causes a commit.
     pub(crate) fn record_install(&mut self, now: Time) {
-        let record = self.install_record(now);
-        self.cx.emit_record(|| record);
+        let install = self.install_record(now);
+        self.cx.emit_record(|| Record::Install(install));
     }
 
     /// For each Lamport clock, one more than the time of the last message that this node has sent, or 0 if it
@@ -714,6 +748,7 @@ impl Serf {
         self.members.record_all(&mut self.cx);
         self.events.record_all(&mut self.cx);
         self.queries.record_all(&mut self.cx);
+        self.cx.record_key_history();
     }
 
     fn deliver_events(&mut self) {

@@ -157,7 +157,15 @@ impl TestNode {
         let queries = persisted.queries.iter().copied().map(Record::Query);
         let early = persisted.early_events.iter().cloned().map(Record::EarlyEvent);
         let install = persisted.install.map(Record::Install);
-        for record in members.chain(events).chain(queries).chain(early).chain(install) {
+        let holders = persisted.key_holders.iter().cloned().map(Record::KeyHolder);
+        let keys = holders.chain(persisted.key_history.clone().map(Record::KeyHistory));
+        for record in members
+            .chain(events)
+            .chain(queries)
+            .chain(early)
+            .chain(install)
+            .chain(keys)
+        {
             snapshot.apply(record);
         }
 
@@ -371,6 +379,10 @@ impl TestNode {
     fn collect(&mut self) {
         let requests: Vec<SwimRequest> = std::iter::from_fn(|| self.serf.poll_swim_request()).collect();
         while let Some(output) = self.serf.poll_outgoing() {
+            // This only repeats the input, for each copy of a `force-leave`.
+            if matches!(output, Outgoing::HostKeys(host_keys::Event::Removed { .. })) {
+                continue;
+            }
             let line = self.describe_output(&output);
             self.lines.push(line);
         }
@@ -503,10 +515,14 @@ impl TestNode {
             Record::EarlyEvent(event) => format!("store: early event {}", event.number),
             Record::ForgetEarlyEvent(number) => format!("store: forget early event {number}"),
             Record::Install(_) => "store: install".to_owned(),
+            Record::KeyHolder(holder) => format!("store: key holder {}", holder.name),
+            Record::ForgetKeyHolder(name) => format!("store: forget key holder {name}"),
+            Record::KeyHistory(_) => "store: key history".to_owned(),
         };
         self.snapshot.apply(record);
         // The node ends each batch of records with that of its install.
-        self.snapshot.apply(self.serf.install_record(self.now));
+        self.snapshot
+            .apply(Record::Install(self.serf.install_record(self.now)));
         line
     }
 }

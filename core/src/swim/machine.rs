@@ -12,10 +12,12 @@ use std::net::SocketAddr;
 use super::Context;
 use super::delegate::{ExchangeId, StreamId};
 use super::detector::Detector;
+use super::exchange::{offers, ranges};
 use super::failure::Failure;
 use super::members::Record;
 use super::path::Path;
 use super::pending::Exchange;
+use crate::time::Time;
 use crate::wire::message::{Message, StreamMessage};
 
 /// The SWIM layer, which decides which members are alive. [`Node`](crate::node::Node) passes all inputs about
@@ -60,6 +62,21 @@ impl Swim {
         self.path.handle_message(cx, &mut self.detector, from, message);
     }
 
+    /// The request of a join that `message` offers, if this node accepts it. Handle that instead of `message`.
+    pub(crate) fn accepted_offer<'a>(
+        &self,
+        cx: &Context<'_>,
+        from: SocketAddr,
+        message: &StreamMessage<'a>,
+    ) -> Option<StreamMessage<'a>> {
+        let StreamMessage::PushPull(preview) = message else {
+            return None;
+        };
+        let accepts_ranges = ranges::can_answer(cx, self.path.address_selector.needs_full_list());
+        offers::accepted_request(cx, self.detector.members(), from, preview.offer, accepts_ranges)
+            .map(StreamMessage::PushPull)
+    }
+
     /// Chooses the address that the reply to this message has to name. Announce any change before
     /// [`Swim::handle_stream`].
     pub(crate) fn choose_address_for_reply(&mut self, cx: &mut Context<'_>, message: &StreamMessage<'_>) {
@@ -83,6 +100,16 @@ impl Swim {
             .handle_stream(cx, &mut self.detector, from, stream, message);
     }
 
+    /// Notes that the peer of an exchange has accepted the connection at `at`, so that the request is on its way.
+    pub(crate) fn note_connected(&mut self, cx: &Context<'_>, id: ExchangeId, at: Time) {
+        if let Some(exchange) = cx.pending_requests.exchange(id)
+            && let Some((join, to)) = exchange.announcing_join()
+        {
+            let is_offer = matches!(exchange, Exchange::PreviewOrJoin(_));
+            self.detector.joins.note_request(join, to, at, is_offer);
+        }
+    }
+
     /// Handles the result of an exchange that this node has begun.
     pub fn handle_exchange(
         &mut self,
@@ -97,7 +124,11 @@ impl Swim {
             self.detector.liveness.note_message(cx, None);
         }
 
-        let Some(exchange) = exchange else { return };
+        let exchange = match exchange {
+            Some(Exchange::PreviewOrJoin(open)) => offers::answered_exchange(*open, &result),
+            Some(exchange) => exchange,
+            None => return,
+        };
         let Swim { detector, path } = self;
         match (exchange, &result) {
             (Exchange::Ranges(open), Ok(Some(StreamMessage::PushPull(list)))) => {

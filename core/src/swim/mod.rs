@@ -79,6 +79,7 @@ use crate::swim::timers::Timers;
 use crate::time::Time;
 
 #[doc(hidden)]
+pub(crate) use exchange::joins::empty_state;
 pub use gossip::{packet, queue};
 pub(crate) use machine::Swim;
 #[doc(hidden)]

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::delegate::{ExchangeId, JoinId, StreamId};
+use super::delegate::{Contact, ExchangeId, JoinId, StreamId};
 use super::failure::Failure;
 use super::members::{Facts, NodeId};
 use super::range_request::Request;
@@ -84,7 +84,7 @@ pub enum Exchange {
     /// A regular push/pull with this member.
     PushPull(Arc<Facts>),
     /// A ping before a push/pull, to learn whether the member accepts range digests.
-    Offer(Arc<Facts>),
+    DigestPing(Arc<Facts>),
     /// A push/pull with range digests, and its purpose: `PushPull`, `Join` or `Preview`.
     Ranges(Box<(Exchange, Request)>),
     /// The last step of a push/pull with range digests, which sends the entries that the peer lacks. No
@@ -94,8 +94,10 @@ pub enum Exchange {
     UserMessage(SocketAddr),
     /// A push/pull with this address, as part of a join.
     Join(JoinId, SocketAddr),
-    /// A push/pull with this address before the join: this node announces nothing, and only reads the member list.
-    Preview(JoinId, SocketAddr),
+    /// A push/pull with this target before the join: this node announces nothing, and only reads the member list.
+    Preview(JoinId, Contact),
+    /// A preview whose reply has not arrived. It counts as a `Join` if the peer accepts its offer.
+    PreviewOrJoin(Box<OpenPreview>),
     /// A push/pull that announces nothing, to learn who is at an address where this name has not answered.
     Identify(JoinId, SocketAddr, Arc<str>),
     /// A push/pull that announces nothing, to learn how the member at this address lists this node.
@@ -111,6 +113,31 @@ pub enum Exchange {
     /// A push/pull that moves this node to its new address in a member's list. It names the member if a
     /// second push/pull may be needed, because the member may list this node as failed.
     MoveNotice(Option<Arc<Facts>>),
+}
+
+/// A preview that waits for its reply.
+#[derive(Debug)]
+pub struct OpenPreview {
+    pub join: JoinId,
+    pub target: Contact,
+    /// The preview's own request, if it has range digests.
+    pub digests: Option<Request>,
+    /// The offered request with range digests; `None` without an offer.
+    pub offered_digests: Option<Request>,
+}
+
+impl Exchange {
+    /// The join and target of a request after which the peer may list this node.
+    pub fn announcing_join(&self) -> Option<(JoinId, SocketAddr)> {
+        match self {
+            Exchange::Join(id, to) => Some((*id, *to)),
+            Exchange::Ranges(open) => open.0.announcing_join(),
+            Exchange::PreviewOrJoin(open) if open.offered_digests.is_some() => {
+                Some((open.join, open.target.addr))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// All pings and exchanges that wait for an answer.
@@ -169,6 +196,11 @@ impl PendingRequests {
         let id = ExchangeId(self.last_exchange);
         self.exchanges.insert(id, exchange);
         id
+    }
+
+    /// The purpose of an exchange that is under way.
+    pub fn exchange(&self, id: ExchangeId) -> Option<&Exchange> {
+        self.exchanges.get(&id)
     }
 
     /// Notes that an exchange has ended. Returns its purpose.

@@ -311,7 +311,7 @@ fn is_hashed(failure: &WireFailure<'_>) -> bool {
 fn hash_node(key: u64, node: &PushNodeState<'_>) -> WordHash {
     // Both forms of an IPv4 address must have the same hash.
     let v4_prefix = b"\0\0\0\0\0\0\0\0\0\0\xff\xff";
-    let addr = node.addr.strip_prefix(v4_prefix).unwrap_or(node.addr);
+    let addr = node.addr.trim_prefix(v4_prefix);
     let numbers = u64::from(node.incarnation) << 32 | u64::from(node.port) << 8 | u64::from(node.state);
     let hash = WordHash::new(1).word(key).word(numbers);
     hash.bytes(addr).bytes(node.meta).bytes(node.vsn)
@@ -436,7 +436,7 @@ mod tests {
             name,
             sender,
             stamp,
-            payload: b"",
+            ..RingEvent::default()
         };
         let events = [("old", "web1", 50), ("guess", "", 60), ("new", "web1", 51)].map(event);
         let slot = |ltime, events: &[RingEvent<'static>]| {

@@ -88,7 +88,7 @@ pub fn decode_news<'a>(
         Some((&kind::COMPRESS, body)) => {
             let out = &mut scratch.inflated;
             let spans = &mut scratch.spans;
-            lzw::inflate(body, |_| DATAGRAM_PLAIN_MAX, out, spans)?;
+            lzw::inflate(body, DATAGRAM_PLAIN_MAX, out, spans)?;
             scratch.inflated.as_slice()
         }
         _ => plain,
@@ -219,6 +219,8 @@ pub fn finish_datagram(plain: &[u8], compress: bool, crc: bool) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::message::{Nack, Suspect};
     use super::*;
     use crate::msgpack::Fault::Truncated;
@@ -363,7 +365,7 @@ mod tests {
     fn a_damaged_checksum_drops_the_packet() {
         let mut datagram = finish_datagram(&encoded(NACK), false, true);
         *datagram.last_mut().expect("not empty") ^= 1;
-        assert!(matches!(outcome(&datagram), Err(Fault::Checksum { .. })));
+        assert_matches!(outcome(&datagram), Err(Fault::Checksum { .. }));
         assert_eq!(outcome(&datagram[..4]), Err(Fault::Value(Truncated)));
     }
 

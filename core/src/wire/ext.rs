@@ -4,14 +4,14 @@
 //! | --- | --- | --- |
 //! | [`GuestMessage`]: allocation, relayed stream, connectivity check | user message with a type byte from 240 | the path layer |
 //! | relayed datagram ([`put_source`]), tunnel ([`CARRIER`]) | header before an encrypted packet | the endpoint |
-//! | [`Request`]: member report, steps of a key rotation, statements about host keys | payload of the query `_serf_ping` | the agent's `hosts::answer`, [`rotation`](crate::rotation) |
+//! | [`Request`]: member report, results of an event, steps of a key rotation, statements about host keys | payload of the query `_serf_ping` | the agent's `hosts::answer`, [`rotation`](crate::rotation) |
 //! | the identity of a key rotation | fields of a key request | [`rotation`](crate::rotation) |
 //! | exchange of host keys | flag and payload of the query `_serf_ping` | the Serf layer |
 //! | request for a recovery token | stream that is encrypted with a ticket | the endpoint |
 //! | digest, cluster time and turn | fields of an ack | the failure detector |
 //! | `Reached` of an alive message, `Refused` of a suspicion | fields | the failure detector |
 //! | `OlderEvents`, `Install`, `Behind`, and the failed members | fields of Serf's state in a push/pull | the Serf layer |
-//! | `S`, `T` and `P`: the sender, its stamp and its previous event | fields of a user event | the Serf layer |
+//! | `S`, `T`, `P` and `I`: the sender, its stamp, its previous event, and the ID | fields of a user event | the Serf layer |
 //! | `fyrd-gateway`, `fyrd-guest`, `fyrd-inside` | tags | the path layer |
 //! | [`InstallId`](super::InstallId) | bytes after the tags | the Serf layer |
 //! | `unready`, `drain` | tags | the runtime |
@@ -36,6 +36,8 @@ use crate::msgpack::{NonEmpty, OmitEmpty, Plain, Reader, table};
 pub enum Request<'a> {
     /// Asks for the member's report.
     Report,
+    /// Asks about a user event. The agent defines the question.
+    Results(&'a [u8]),
     /// Asks for a challenge, which binds the next step of a key rotation to this exchange.
     Challenge,
     /// Carries a new key, encrypted for the member.
@@ -52,6 +54,7 @@ impl<'a> Request<'a> {
     pub fn decode(payload: &'a [u8]) -> Option<Request<'a>> {
         match payload.split_at_checked(7).unwrap_or((payload, &[])) {
             (b"report", []) => Some(Request::Report),
+            (b"results", question) => Some(Request::Results(question)),
             (b"rotate?", []) => Some(Request::Challenge),
             (b"rotate=", sealed) => Some(Request::Key(sealed)),
             (b"rotate!", sealed) => Some(Request::Step(sealed)),
@@ -64,6 +67,7 @@ impl<'a> Request<'a> {
     pub fn encode(self) -> Vec<u8> {
         match self {
             Request::Report => b"report".to_vec(),
+            Request::Results(question) => [b"results", question].concat(),
             Request::Challenge => b"rotate?".to_vec(),
             Request::Key(sealed) => [b"rotate=", sealed].concat(),
             Request::Step(sealed) => [b"rotate!", sealed].concat(),
@@ -239,6 +243,8 @@ pub fn split_source(packet: &[u8]) -> Option<(SocketAddr, usize)> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::wire::Message;
 
@@ -277,7 +283,7 @@ mod tests {
             message.encode(&mut bytes);
             assert_eq!(GuestMessage::decode(&bytes), Some(Ok(message)));
             bytes.truncate(bytes.len() - 1);
-            assert!(matches!(GuestMessage::decode(&bytes), Some(Err(_))));
+            assert_matches!(GuestMessage::decode(&bytes), Some(Err(_)));
         }
 
         assert_eq!(GuestMessage::decode(b""), None);

@@ -17,11 +17,10 @@ table! {
 }
 
 /// Decompresses the body of a compress message, which follows the type byte. The result replaces the content
-/// of `out`. `max` maps the length of the compressed data to the limit of the output. `spans` is memory for
-/// the decoder's table, which can be used again.
+/// of `out`. `max` limits its length. `spans` is memory for the decoder's table, which can be used again.
 pub(super) fn inflate(
     body: &[u8],
-    max: impl Fn(usize) -> usize,
+    max: usize,
     out: &mut Vec<u8>,
     spans: &mut Vec<Span>,
 ) -> Result<(), DecodeError> {
@@ -31,7 +30,7 @@ pub(super) fn inflate(
     if algorithm != 0 {
         return Err(fail("Algo", Fault::Algorithm(algorithm)));
     }
-    lzw_decode(data, max(data.len()), out, spans).map_err(|fault| fail("Buf", fault))
+    lzw_decode(data, max, out, spans).map_err(|fault| fail("Buf", fault))
 }
 
 /// Returns a compress message that contains `plain`, type byte included.
@@ -60,7 +59,7 @@ mod tests {
 
     fn inflated(body: &[u8], max: usize) -> Result<Vec<u8>, Fault> {
         let mut out = Vec::new();
-        inflate(body, |_| max, &mut out, &mut Vec::new())
+        inflate(body, max, &mut out, &mut Vec::new())
             .map(|()| out)
             .map_err(|error| error.fault)
     }
@@ -91,7 +90,7 @@ mod tests {
     #[test]
     fn bytes_after_the_message_do_not_change_its_error() {
         let error =
-            |body: &[u8]| inflate(body, |_| 100, &mut Vec::new(), &mut Vec::new()).expect_err("no end code");
+            |body: &[u8]| inflate(body, 100, &mut Vec::new(), &mut Vec::new()).expect_err("no end code");
         let body = compressed(b"\x00\xc3\x04");
         let longer = [&body[..], b"junk"].concat();
         assert_eq!(error(&longer), error(&body));
@@ -124,7 +123,7 @@ mod tests {
             bomb.len()
         );
         let mut out = Vec::new();
-        let error = inflate(&bomb[1..], |_| 64 * 1024, &mut out, &mut Vec::new()).expect_err("a bomb");
+        let error = inflate(&bomb[1..], 64 * 1024, &mut out, &mut Vec::new()).expect_err("a bomb");
         assert_eq!(error.fault, Fault::Inflates(64 * 1024));
         assert!(out.capacity() <= 2 * 64 * 1024, "{}", out.capacity());
     }

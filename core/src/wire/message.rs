@@ -6,7 +6,9 @@
 use super::error::{DecodeError, Fault};
 use super::forms::{Address, Meta, Name, SenderName, Versions};
 use super::kind;
-use crate::msgpack::{self, FieldCodec, NonEmpty, OmitEmpty, OrNil, Plain, Reader, Table, Writer, table};
+use crate::msgpack::{
+    self, FieldCodec, Nested, NonEmpty, OmitEmpty, OrNil, Plain, Reader, Table, Writer, table,
+};
 
 table! {
     /// A probe: asks a member for an [`Ack`] with the same sequence number.
@@ -255,6 +257,21 @@ pub struct PushPull<'a> {
     pub user_state: &'a [u8],
     /// The entries of the sender's list that the decoder has rejected. Never sent.
     pub refused: RefusedNodes<'a>,
+    /// The request of a join, which the receiver may answer instead of this push/pull.
+    pub offer: Offer<'a>,
+}
+
+table! {
+    /// The request of a join inside another push/pull. It is empty if there is none.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Offer<'a>, "offer" {
+        /// The encoded request with range digests.
+        0 Digests: OmitEmpty<Plain> => pub digests: &'a [u8],
+        /// The encoded request with the full list, if that is short.
+        1 List: OmitEmpty<Plain> => pub full_list: &'a [u8],
+        /// The name that the receiver must have, if any.
+        2 To: OmitEmpty<Plain> => pub to: &'a [u8],
+    }
 }
 
 /// The entries of a push/pull that exceed a limit. They are skipped, so that one bad entry does not invalidate the
@@ -295,6 +312,7 @@ impl PushPull<'_> {
         PushPullHeader {
             join: self.join,
             nodes: self.nodes.len() as u64,
+            offer: self.offer,
             user_state_len: self.user_state.len() as u64,
         }
         .encode(out);
@@ -307,9 +325,10 @@ impl PushPull<'_> {
 
 table! {
     /// The header of a push/pull, before its nodes.
-    pub(super) struct PushPullHeader, "push/pull header", kind::PUSH_PULL {
+    pub(super) struct PushPullHeader<'a>, "push/pull header", kind::PUSH_PULL {
         2 Join: Plain => pub(super) join: bool,
         0 Nodes: Plain => pub(super) nodes: u64,
+        3 Offer: OmitEmpty<Nested> => pub(super) offer: Offer<'a>,
         1 UserStateLen: Plain => pub(super) user_state_len: u64,
     }
 }

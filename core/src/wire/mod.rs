@@ -23,6 +23,7 @@ mod filter;
 mod forms;
 mod install_id;
 mod install_state;
+pub(crate) mod key_reports;
 mod kind;
 mod label;
 mod lzw;
@@ -64,7 +65,8 @@ pub(crate) use label::is_reply_type;
 pub use label::{LABEL_MAX, StreamPrefix, put_label, split_label};
 pub use lzw::deflate;
 pub use message::{
-    Ack, Alive, Dead, IndirectPing, Message, Nack, Ping, PushNodeState, PushPull, StreamMessage, Suspect,
+    Ack, Alive, Dead, IndirectPing, Message, Nack, Offer, Ping, PushNodeState, PushPull, StreamMessage,
+    Suspect,
 };
 pub use rotation::RotationRequest;
 pub use serf::{
@@ -76,8 +78,6 @@ pub(crate) use serf_state::EventFlags;
 pub use serf_state::{
     EventFilter, PUSH_PULL_NODES_MAX, PushPullState, RING_EVENTS_MAX, RingEvent, UserEvents, WireMember,
 };
-pub use stream::{
-    STREAM_INFLATE_FLOOR, STREAM_INFLATE_RATIO_MAX, STREAM_MESSAGE_MAX, StreamDecoder, decode_stream,
-    finish_stream,
-};
+pub(crate) use stream::decode_push_pull;
+pub use stream::{STREAM_MESSAGE_MAX, StreamDecoder, decode_stream, finish_stream};
 pub use tags::{GATEWAY, GUEST, INSIDE, META_MAX, TAGS_MAX, WireTags, decode_tags, encode_tags, has_tag};

@@ -124,6 +124,8 @@ table! {
     pub struct UserEvent<'a>, "user event", kind::USER_EVENT {
         /// True if receivers may merge this event with other events of its name.
         3 CC: Plain => pub coalesce: bool,
+        /// The ID of an event that has waited for its sender's join, or 0. Serf treats it like the sender.
+        7 I: OmitEmpty<Plain> => pub early_id: u32,
         /// Lamport time of the event clock.
         0 LTime: Plain => pub ltime: u64,
         /// The event's name.

@@ -95,6 +95,8 @@ table! {
     /// A user event in the ring.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct RingEvent<'a>, "user event" {
+        /// The ID of an event that has waited for its sender's join, or 0. Serf drops the field.
+        4 I: OmitEmpty<Plain> => pub early_id: u32,
         /// The event's name.
         0 Name: Plain => pub name: &'a str,
         /// The payload. An empty payload is the same as nil.

@@ -13,14 +13,6 @@ use crate::msgpack::{self, Reader};
 /// state, the user message and the encrypted frame to 20 MiB each.
 pub const STREAM_MESSAGE_MAX: usize = 20 * 1024 * 1024;
 
-/// The largest ratio of a stream message's length to its compressed length. Real state (names, addresses, an
-/// event ring that is mostly nil) stays below 20. Data made to exhaust the receiver's memory reaches 1,300.
-pub const STREAM_INFLATE_RATIO_MAX: usize = 100;
-
-/// The length to which a compressed stream message may always grow, regardless of the ratio. The ring of a
-/// quiet cluster with a few large, repetitive events is small and compresses very well.
-pub const STREAM_INFLATE_FLOOR: usize = 1024 * 1024;
-
 /// Collects an unencrypted stream message while its bytes arrive. The length of an encrypted one is known: decrypt its
 /// frame and call [`decode_stream`].
 #[derive(Clone, Debug)]
@@ -112,11 +104,7 @@ pub fn decode_stream<'a>(
 ) -> Result<StreamMessage<'a>, DecodeError> {
     let plain = match plain.split_first() {
         Some((&kind::COMPRESS, body)) => {
-            let max = |compressed: usize| {
-                let by_ratio = compressed.saturating_mul(STREAM_INFLATE_RATIO_MAX);
-                by_ratio.max(STREAM_INFLATE_FLOOR).min(limit)
-            };
-            lzw::inflate(body, max, scratch, &mut Vec::new())?;
+            lzw::inflate(body, limit, scratch, &mut Vec::new())?;
             scratch.as_slice()
         }
         _ => plain,
@@ -139,7 +127,7 @@ fn decode_plain(plain: &[u8]) -> Result<StreamMessage<'_>, DecodeError> {
         .ok_or_else(|| DecodeError::new("stream message", 0, Fault::Value(msgpack::Fault::Truncated)))?;
     let mut reader = Reader::new(body);
     Ok(match kind {
-        kind::PUSH_PULL => StreamMessage::PushPull(decode_push_pull(reader)?),
+        kind::PUSH_PULL => StreamMessage::PushPull(read_push_pull(reader)?),
         kind::USER => {
             let header: UserHeader = reader.table()?;
             StreamMessage::User(raw(&reader, "UserMsgLen", header.len)?)
@@ -151,8 +139,13 @@ fn decode_plain(plain: &[u8]) -> Result<StreamMessage<'_>, DecodeError> {
     })
 }
 
-fn decode_push_pull(mut reader: Reader<'_>) -> Result<PushPull<'_>, DecodeError> {
-    let header: PushPullHeader = reader.table()?;
+/// Decodes an uncompressed push/pull, as an offer has it.
+pub(crate) fn decode_push_pull(plain: &[u8]) -> Option<PushPull<'_>> {
+    read_push_pull(Reader::new(plain.strip_prefix(&[kind::PUSH_PULL])?)).ok()
+}
+
+fn read_push_pull(mut reader: Reader<'_>) -> Result<PushPull<'_>, DecodeError> {
+    let header: PushPullHeader<'_> = reader.table()?;
     let mut nodes = Vec::new();
     let mut refused = RefusedNodes::default();
     for _ in 0..header.nodes {
@@ -168,6 +161,7 @@ fn decode_push_pull(mut reader: Reader<'_>) -> Result<PushPull<'_>, DecodeError>
         nodes,
         user_state,
         refused,
+        offer: header.offer,
     })
 }
 
@@ -204,6 +198,8 @@ pub fn finish_stream(plain: Vec<u8>, compress: bool) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::message::{Ack, Ping, PushNodeState};
     use super::*;
     use crate::msgpack::Fault::{Empty, Kind, Length, Range, TooMany, Truncated};
@@ -320,14 +316,15 @@ mod tests {
                 max: STREAM_MESSAGE_MAX as u64
             })
         );
-        assert!(
-            matches!(fault(&header(b"\xff", b"\0")), Fault::Value(Range(_))),
+        assert_matches!(
+            fault(&header(b"\xff", b"\0")),
+            Fault::Value(Range(_)),
             "a negative count"
         );
-        assert!(matches!(
+        assert_matches!(
             fault(&header(b"\x00", b"\xd3\xff\xff\xff\xff\xff\xff\xff\xff")),
             Fault::Value(Range(_))
-        ));
+        );
         assert_eq!(
             fault(b"\x08\x81\xaaUserMsgLen\xce\xff\xff\xff\xff"),
             Fault::Value(TooMany {
@@ -346,15 +343,13 @@ mod tests {
     #[test]
     fn a_single_struct_is_bounded() {
         let max = STREAM_STRUCT_MAX as u64;
-        assert!(
-            matches!(fault(b"\x0d\x81\xa5Error\xdb\xff\xff\xff\xff"), Fault::Value(TooMany { max: m, .. }) if m == max)
+        assert_matches!(fault(b"\x0d\x81\xa5Error\xdb\xff\xff\xff\xff"), Fault::Value(TooMany { max: m, .. }) if m == max
         );
-        assert!(
-            matches!(fault(b"\x06\xdf\xff\xff\xff\xff"), Fault::Value(TooMany { max: m, .. }) if m == max)
+        assert_matches!(fault(b"\x06\xdf\xff\xff\xff\xff"), Fault::Value(TooMany { max: m, .. }) if m == max
         );
         let limit = STREAM_MESSAGE_MAX as u64;
         let announced = b"\x09\x82\xa4Algo\x00\xa3Buf\xdb\xff\xff\xff\xff";
-        assert!(matches!(fault(announced), Fault::Value(TooMany { max, .. }) if max == limit));
+        assert_matches!(fault(announced), Fault::Value(TooMany { max, .. }) if max == limit);
     }
 
     #[test]
@@ -371,10 +366,7 @@ mod tests {
         };
 
         assert_eq!(run(plain.len(), &plain), Ok(()));
-        assert!(matches!(
-            run(plain.len() - 1, &plain),
-            Err(Fault::Value(TooMany { .. }))
-        ));
+        assert_matches!(run(plain.len() - 1, &plain), Err(Fault::Value(TooMany { .. })));
 
         let compressed = finish_stream(plain.clone(), true);
         assert_eq!(run(plain.len(), &compressed), Ok(()));
@@ -512,17 +504,23 @@ mod tests {
     fn malformed_msgpack_in_one_node_rejects_the_push_pull() {
         let mut bytes = b"\x06\x83\xa4Join\xc3\xa5Nodes\x01\xacUserStateLen\0".to_vec();
         bytes.extend_from_slice(b"\x81\xa4Name\xc1");
-        assert!(matches!(fault(&bytes), Fault::Value(Kind { .. })));
+        assert_matches!(fault(&bytes), Fault::Value(Kind { .. }));
     }
 
     #[test]
-    fn an_excessive_compression_ratio_is_refused() {
-        let plain = encoded(&StreamMessage::User(&vec![0; 8 << 20]));
-        let bomb = finish_stream(plain, true);
-        assert!(
-            matches!(fault(&bomb), Fault::Inflates(max) if max < 4 << 20),
-            "{}",
-            bomb.len()
+    fn a_message_may_compress_by_any_ratio_but_not_exceed_the_limit() {
+        let padding = vec![b' '; STREAM_MESSAGE_MAX];
+        let compressed =
+            |length: usize| finish_stream(encoded(&StreamMessage::User(&padding[..length])), true);
+
+        let full_ring = 8 << 20;
+        let (bytes, mut scratch) = (compressed(full_ring), Vec::new());
+        let message = decode_stream(&bytes, &mut scratch, STREAM_MESSAGE_MAX).unwrap();
+        assert!(message == StreamMessage::User(&padding[..full_ring]));
+
+        assert_eq!(
+            fault(&compressed(STREAM_MESSAGE_MAX)),
+            Fault::Inflates(STREAM_MESSAGE_MAX)
         );
     }
 }

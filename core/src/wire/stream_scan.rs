@@ -68,7 +68,7 @@ impl StreamScan {
                     let Some(end) = step(scan, bytes, "push/pull header")? else {
                         return Ok(false);
                     };
-                    let header: PushPullHeader =
+                    let header: PushPullHeader<'_> =
                         Reader::new(bytes.get(1..end).unwrap_or_default()).table()?;
                     check("Nodes", header.nodes, PUSH_PULL_NODES_MAX)?;
                     check("UserStateLen", header.user_state_len, self.limit)?;

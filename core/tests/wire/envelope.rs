@@ -1,5 +1,6 @@
 //! Decrypts captured packets of a cluster with a label, and encrypts them again to the same bytes.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 
 use fyrd_core::envelope::{Assembly, Envelope, Nonce, Opened, Unopened, Unreadable};
@@ -109,9 +110,6 @@ fn check_stream(vector: &Vector) {
         ("lab1", &vector.bytes[header..]),
     ] {
         let refused = advance(Some(own.as_bytes()), bytes);
-        assert!(
-            matches!(refused, Err(Unreadable::OtherLabel(_))),
-            "{name}: {refused:?}"
-        );
+        assert_matches!(refused, Err(Unreadable::OtherLabel(_)), "{name}: {refused:?}");
     }
 }

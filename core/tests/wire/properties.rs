@@ -1,16 +1,17 @@
 //! Properties of every message and every input: written messages are read back, and no input makes the
 //! decoders panic or exceed their limits.
 
+use std::assert_matches;
 use std::borrow::Cow;
 
 use fyrd_core::msgpack::Fault::{Depth, TooMany};
 use fyrd_core::wire::{
     Ack, Alive, COMPOUND_BODIES_MAX, DATAGRAM_PLAIN_MAX, Dead, Fault, Filter, IndirectPing, JoinIntent,
     KeyRequest, KeyResponse, LeaveIntent, Message, Nack, PUSH_PULL_NODES_MAX, Ping, PushNodeState, PushPull,
-    PushPullState, Query, QueryResponse, Relay, RingEvent, STREAM_INFLATE_RATIO_MAX, STREAM_MESSAGE_MAX,
-    Scratch, SerfMessage, StreamDecoder, StreamMessage, StreamPrefix, Suspect, UserEvent, UserEvents,
-    WireCoordinate, WireMember, decode_datagram, decode_stream, decode_tags, deflate, encode_compound,
-    encode_tags, finish_datagram, finish_stream, put_label, split_label,
+    PushPullState, Query, QueryResponse, Relay, RingEvent, STREAM_MESSAGE_MAX, Scratch, SerfMessage,
+    StreamDecoder, StreamMessage, StreamPrefix, Suspect, UserEvent, UserEvents, WireCoordinate, WireMember,
+    decode_datagram, decode_stream, decode_tags, deflate, encode_compound, encode_tags, finish_datagram,
+    finish_stream, put_label, split_label,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -191,20 +192,24 @@ fn query() -> impl Strategy<Value = Query<'static>> {
 }
 
 fn user_event() -> impl Strategy<Value = UserEvent<'static>> {
-    let origin = (maybe(name()), maybe(any::<u64>()));
+    let origin = (maybe(name()), maybe(any::<u64>()), maybe(any::<u32>()));
     let fields = (any::<u64>(), text(), bytes(), any::<bool>(), origin);
-    fields.prop_map(|(ltime, name, payload, coalesce, (sender, stamp))| UserEvent {
-        ltime,
-        name,
-        payload,
-        coalesce,
-        sender,
-        stamp,
-    })
+    fields.prop_map(
+        |(ltime, name, payload, coalesce, (sender, stamp, early_id))| UserEvent {
+            early_id,
+            ltime,
+            name,
+            payload,
+            coalesce,
+            sender,
+            stamp,
+        },
+    )
 }
 
 fn slot() -> impl Strategy<Value = Option<UserEvents<'static>>> {
     let event = user_event().prop_map(|event| RingEvent {
+        early_id: event.early_id,
         name: event.name,
         payload: event.payload,
         sender: event.sender,
@@ -477,14 +482,13 @@ fn a_decompression_bomb_is_refused_with_bounded_memory() {
         "as a compressed message it is complete"
     );
     let error = decoder.message().expect_err("a bomb");
-    assert!(
-        matches!(error.fault, Fault::Inflates(max) if max <= STREAM_MESSAGE_MAX),
+    assert_matches!(error.fault, Fault::Inflates(max) if max <= STREAM_MESSAGE_MAX,
         "{error}"
     );
 
     let mut scratch = Vec::new();
     assert!(decode_stream(&bomb, &mut scratch, STREAM_MESSAGE_MAX).is_err());
-    assert!(scratch.capacity() <= 2 * (bomb.len() * STREAM_INFLATE_RATIO_MAX).min(STREAM_MESSAGE_MAX));
+    assert!(scratch.capacity() <= 2 * STREAM_MESSAGE_MAX);
 
     let mut scratch = Scratch::default();
     let error = decode_datagram(&bomb, &mut scratch).expect_err("a bomb");
@@ -530,7 +534,7 @@ fn nested_compounds_and_compression_are_refused() {
 
     let mut scratch = Scratch::default();
     let error = decode_datagram(&compressed, &mut scratch).expect_err("nested");
-    assert!(matches!(error.fault, Fault::Type(9)), "{error}");
+    assert_matches!(error.fault, Fault::Type(9), "{error}");
 
     let mut scratch = Vec::new();
     assert!(decode_stream(&compressed, &mut scratch, STREAM_MESSAGE_MAX).is_err());

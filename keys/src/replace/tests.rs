@@ -1,5 +1,7 @@
 //! Tests of atomic file replacement.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -155,8 +157,7 @@ fn leftovers_of_a_crash_are_found() {
     replace(&path, Access::Usual, |_| {
         let names = fs::read_dir(dir.path()).unwrap();
         let names: Vec<OsString> = names.map(|entry| entry.unwrap().file_name()).collect();
-        assert!(
-            matches!(&names[..], [name] if is_leftover(name, &path)),
+        assert_matches!(&names[..], [name] if is_leftover(name, &path),
             "{names:?}"
         );
         Ok(())

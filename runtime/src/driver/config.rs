@@ -9,6 +9,7 @@ use crate::address::local::Scope;
 use crate::clock;
 use crate::members::list_trust::PeerSearch;
 use crate::problem::Problem;
+use crate::snapshot::placement::KeyHistory;
 use crate::snapshot::{Restored, SeedsHash};
 use fyrd_core::endpoint::{Config, Endpoint};
 use fyrd_core::serf::Startup;
@@ -23,6 +24,8 @@ pub struct DriverConfig {
     /// The path of the keyring file. Changes are saved there before they take effect. Without a file, changes are stored
     /// in the snapshot, if there is one.
     pub keyring_file: Option<PathBuf>,
+    /// What the default snapshots add to the configured keys.
+    pub key_history: KeyHistory,
     /// Which of the host's addresses the driver watches for changes, if any.
     pub watched_addresses: Option<Scope>,
     /// The state that was restored from the snapshot.
@@ -42,6 +45,7 @@ impl DriverConfig {
             endpoint: endpoint.into().with_key_management(),
             link_scope: LinkScope::default(),
             keyring_file: None,
+            key_history: KeyHistory::default(),
             watched_addresses: None,
             restored: Restored::default(),
             has_seeds: false,

@@ -15,10 +15,11 @@ use tracing::debug;
 use super::callers::{self, PingResultSender, QueryReplies, QueryReplySender};
 use super::counters::{DriverCounters, NetworkStats, Traffic};
 use super::key_events::{KEY_UPDATE_QUEUE_LEN, KeyUpdate};
-use super::keyring::{KeyRequest, KeyStore, LocalKeysResult};
+use super::keyring::{KeyRequest, LocalKeysResult};
 use super::status::{KeySummary, NodeStatus};
 use super::{Node, OwnAddress};
 use crate::build::COMMIT;
+use crate::keys::KeyStore;
 use crate::members::list_trust::{ListTrust, PeerSearch};
 use crate::members::probe_timing::ProbeTiming;
 use crate::members::report::Report;
@@ -265,7 +266,16 @@ impl Handle {
         uptime: Duration,
         host: Option<HostId>,
     ) {
-        let keys = self.key_store.status().await;
+        let shortest_timeout = |node: &Node| {
+            let profile = node.profile();
+            profile
+                .gossip_interval
+                .saturating_mul(profile.serf.query_timeout_mult)
+        };
+        let Ok(query_timeout) = self.read(shortest_timeout).await else {
+            return;
+        };
+        let keys = self.key_store.status_after_write(query_timeout).await;
         let installed = self.installed_keys().await.ok().flatten();
         let encryption = installed.map(|keys| (keys.step, keys.fingerprint));
         let is_enforced = matches!(encryption, Some((EncryptionStep::Done, _)));
@@ -295,11 +305,6 @@ impl Handle {
         if let Err(reason) = self.command(Command::Respond { ltime, id, payload }).await {
             debug!(target: "agent", "Failed to send this agent's report to another member: {reason}");
         }
-    }
-
-    /// Waits until the snapshot has stored the current clocks or has failed. Returns at once if there is no snapshot.
-    pub async fn wait_for_snapshot(&self) -> Result<(), Stopped> {
-        self.command(Command::Settle).await.map(drop)
     }
 
     /// Subscribes to future events. Up to `capacity` events wait for the subscriber; further ones are dropped and

@@ -5,9 +5,6 @@
 //! encrypting the new key for each of the other hosts. See the [driver](super) for job and held-back key.
 
 mod locked_out;
-#[cfg(test)]
-mod restart_tests;
-mod store;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,13 +16,12 @@ use tracing::info;
 
 use super::{Driver, DriverConfig};
 use crate::clock;
+use crate::keys::KeyStore;
 use crate::panics::supervise;
 use crate::problem::Problem;
 use fyrd_core::endpoint::KeyProbeReport;
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::rotation::{Change, Input, Job, JobId, Output, Plan, Progress, RotationId};
-
-pub use store::{KeyStore, KeyStoreStatus};
 
 /// This agent's keys after a change, with the primary key first; or the reason why the change failed.
 pub type LocalKeysResult = Result<Vec<LocalKey>, String>;
@@ -66,6 +62,8 @@ pub(super) enum KeyRequest {
 pub(super) struct KeyManagement {
     store: KeyStore,
     saving: Option<PendingSave>,
+    /// The check of the key store that a survey waits for.
+    checking: Option<JoinHandle<()>>,
     /// The reply channel of each operator change in progress, by its id.
     pending_replies: HashMap<u64, oneshot::Sender<LocalKeysResult>>,
     last_change_id: u64,
@@ -93,8 +91,10 @@ impl KeyManagement {
                 &mut config.endpoint.keyring,
                 config.keyring_file.take(),
                 snapshot.as_deref(),
+                std::mem::take(&mut config.key_history),
             )?,
             saving: None,
+            checking: None,
             pending_replies: HashMap::new(),
             last_change_id: 0,
             probe_reply: None,
@@ -107,10 +107,28 @@ impl KeyManagement {
         self.store.clone()
     }
 
-    /// Waits for the save in progress, and returns its result as an input for the endpoint. Never completes
-    /// if there is none.
-    pub(super) async fn wait_for_save(&mut self) -> Input {
-        let Some(PendingSave { task, description }) = &mut self.saving else {
+    /// Waits until a save or a check of the store has ended. Returns the result of a save as an input for the endpoint.
+    pub(super) async fn wait_for_store(&mut self) -> Option<Input> {
+        let KeyManagement {
+            store,
+            saving,
+            checking,
+            ..
+        } = self;
+        let checked = async {
+            // The store has the result.
+            let _ = checking.as_mut()?.await;
+            checking.take()
+        };
+        tokio::select! {
+            saved = KeyManagement::wait_for_save(saving, store) => Some(saved),
+            Some(_) = checked => None,
+        }
+    }
+
+    /// Never completes if no save is in progress.
+    async fn wait_for_save(saving: &mut Option<PendingSave>, store: &KeyStore) -> Input {
+        let Some(PendingSave { task, description }) = saving else {
             return std::future::pending().await;
         };
 
@@ -118,11 +136,11 @@ impl KeyManagement {
             .await
             .unwrap_or_else(|error| Err(format!("saving the keyring: {error}").into()));
         if result.is_ok() {
-            info!(target: "serf", "{description}, {}", self.store.describe_location());
+            info!(target: "serf", "{description}, {}", store.describe_location());
         }
-        self.saving = None;
+        *saving = None;
         match result {
-            Ok(()) if self.store.is_unsaved() => Input::Unsaved,
+            Ok(()) if store.is_unsaved() => Input::Unsaved,
             result => Input::Saved(result.map_err(|problem| problem.to_string())),
         }
     }
@@ -159,6 +177,14 @@ impl Driver {
         self.execute_pending_outputs();
     }
 
+    /// Handles the result of [`KeyManagement::wait_for_store`].
+    pub(super) fn handle_key_store_result(&mut self, saved: Option<Input>) {
+        self.handle_key_input(Input::Storage(self.keys.store.storage()));
+        if let Some(saved) = saved {
+            self.handle_key_input(saved);
+        }
+    }
+
     pub(super) fn handle_key_input(&mut self, input: Input) {
         self.endpoint.handle_keys(clock::now(), input);
         self.execute_pending_outputs();
@@ -179,6 +205,14 @@ impl Driver {
                     task: tokio::spawn(supervise("the keyring store", save)),
                     description,
                 });
+            }
+            Output::CheckStorage => {
+                let profile = self.endpoint.node().profile();
+                let query_timeout = profile
+                    .gossip_interval
+                    .saturating_mul(profile.serf.query_timeout_mult);
+                let check = self.keys.store().check(query_timeout);
+                self.keys.checking = Some(tokio::spawn(supervise("the keyring store", check)));
             }
             Output::Changed { id, result } => {
                 if let Some(reply) = self.keys.pending_replies.remove(&id) {
@@ -205,7 +239,7 @@ impl Driver {
                 }
             }
             Output::Progress { id, progress } => {
-                let is_last = matches!(progress, Progress::Done { .. } | Progress::Stopped(_));
+                let is_last = progress.is_final();
                 if let Some(lead) = self.keys.rotations.get(&id) {
                     // An error means that the rotation is being cancelled.
                     let _ = lead.send(RotationUpdate::Progress(progress));
@@ -280,6 +314,7 @@ pub(super) fn describe_keys(ring: Option<&Keyring>) -> LocalKeysResult {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::path::PathBuf;
     use std::time::Duration;
 
@@ -477,7 +512,7 @@ mod tests {
     /// Starts an ordinary rotation from `K1` to `K2`, and lets it install the new key.
     async fn start_switch(agent: &Handle) -> RotationHandle {
         let mut lead = start_rotation(agent, Plan::ordinary()).await;
-        assert!(matches!(next_report(&mut lead).await, Progress::Surveyed(_)));
+        assert_matches!(next_report(&mut lead).await, Progress::Surveyed(_));
         let switch = rotation::Command::Switch {
             new: key(K2),
             old: vec![key(K1)],
@@ -495,7 +530,7 @@ mod tests {
         assert_eq!(next_report(&mut lead).await, Progress::Switched);
 
         lead.command(rotation::Command::Cancel).await;
-        assert!(matches!(next_report(&mut lead).await, Progress::Stopped(_)));
+        assert_matches!(next_report(&mut lead).await, Progress::Stopped(_));
         let end = tokio::time::timeout(Duration::from_secs(20), lead.next()).await;
         assert!(end.unwrap().is_none());
     }
@@ -505,7 +540,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut driver, agent) = idle_driver(Some(ring(&[K1])), None).await;
         let snapshot = dir.path().join("missing");
-        driver.keys.store = KeyStore::open(&mut Some(ring(&[K1])), None, Some(&snapshot)).unwrap();
+        driver.keys.store =
+            KeyStore::open(&mut Some(ring(&[K1])), None, Some(&snapshot), Default::default()).unwrap();
         tokio::spawn(driver.run());
 
         let mut lead = start_switch(&agent).await;

@@ -25,6 +25,7 @@
 mod alarm;
 mod callers;
 mod config;
+mod confirmation;
 mod counters;
 mod datagrams;
 mod first_address;
@@ -77,7 +78,7 @@ pub use fyrd_core::node::Node;
 pub use handle::{CommandError, Handle, Stopped};
 pub use interfaces::OwnAddress;
 pub use key_events::KeyUpdate;
-pub use keyring::{KeyStore, KeyStoreStatus, LocalKey, LocalKeysResult, RotationUpdate};
+pub use keyring::{LocalKey, LocalKeysResult, RotationUpdate};
 pub use lead::RotationHandle;
 pub use sockets::{BindError, LISTEN_BACKLOG, LinkScope, Sockets};
 pub use sockets::{forbids_ipv4_fallback, is_per_datagram_error, missing_address_advice};
@@ -171,7 +172,7 @@ enum Wake {
     GuestDatagram(GuestDatagram),
     Tunnel(TunnelEvent),
     AddressesChanged,
-    KeyringSaved(rotation::Input),
+    KeyStore(Option<rotation::Input>),
     SnapshotStatus(StoreStatus),
     Request(Option<Request>),
     UserEvent(QueuedUserEvent),
@@ -334,7 +335,7 @@ impl Driver {
             Some(datagram) = self.guest_ports.next() => Wake::GuestDatagram(datagram),
             Some(event) = self.tunnels.next() => Wake::Tunnel(event),
             () = InterfaceWatcher::changed(&mut self.interfaces) => Wake::AddressesChanged,
-            result = self.keys.wait_for_save() => Wake::KeyringSaved(result),
+            result = self.keys.wait_for_store() => Wake::KeyStore(result),
             status = next_snapshot_status(&mut self.recorder) => Wake::SnapshotStatus(status),
             request = self.requests.recv() => Wake::Request(request),
             Some(event) = self.user_events.recv(), if takes_events => Wake::UserEvent(event),
@@ -367,7 +368,7 @@ impl Driver {
                 self.report_addresses(None);
                 self.execute_pending_outputs();
             }
-            Wake::KeyringSaved(result) => self.handle_key_input(result),
+            Wake::KeyStore(result) => self.handle_key_store_result(result),
             Wake::SnapshotStatus(status) => self.handle_node_input(Input::Store(status)),
             Wake::Request(Some(request)) => self.handle_request(request),
             Wake::Request(None) => self.stop_reason = Some(StopReason::Stopped),
@@ -462,6 +463,9 @@ impl Driver {
                         self.streams.take_reply(id);
                     }
                 }
+            }
+            StreamEvent::Connected { id, at } => {
+                self.endpoint.handle_link(now, LinkEvent::Connected { id, at })
             }
             StreamEvent::ExchangeFinished {
                 id,

@@ -14,7 +14,7 @@ use fyrd_core::endpoint::{Link, LinkEvent, Output, Rejection};
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::envelope::{Unopened, Unreadable};
 use fyrd_core::node::Effect;
-use fyrd_core::node::memory::{InstallRecord, MemberRecord, Record};
+use fyrd_core::node::memory::{InstallRecord, KeyHolder, MemberRecord, Record};
 use fyrd_core::serf::Event;
 
 impl Driver {
@@ -252,6 +252,10 @@ fn with_unix_time(record: Record) -> Record {
         Record::Install(install) => Record::Install(InstallRecord {
             recorded_at: clock::to_unix(install.recorded_at),
             ..install
+        }),
+        Record::KeyHolder(holder) => Record::KeyHolder(KeyHolder {
+            since: clock::to_unix(holder.since),
+            ..holder
         }),
         record => record,
     }

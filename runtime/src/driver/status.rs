@@ -1,8 +1,6 @@
 //! The status of the node and its driver, read in one request.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use fyrd_keys::{Cipher, Fingerprint};
@@ -16,9 +14,6 @@ use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::node::{DeadLink, GuestCounts, Reachability};
 use fyrd_core::serf::keyring::MissedPrimaryKeyChange;
 use fyrd_core::serf::{Stats, Tags};
-
-/// The maximum number of names in [`NodeStatus::restarting`].
-const RESTARTING_NAMES_MAX: usize = 10;
 
 /// The status at one moment. Clients poll it, so it has nothing that needs a copy of the member list, or disk access.
 #[derive(Debug)]
@@ -37,8 +32,6 @@ pub struct NodeStatus {
     pub late_events: u64,
     /// The number of the node's own user events that are queued until it has joined.
     pub events_awaiting_join: usize,
-    /// True if the snapshot lacks part of the node's state.
-    pub has_unstored_state: bool,
 
     /// How members reach this host.
     pub reachability: Reachability,
@@ -65,8 +58,8 @@ pub struct NodeStatus {
     pub missed_key_change: Option<MissedPrimaryKeyChange>,
     /// A member that this node cannot join because their keys differ.
     pub key_refused_by: Option<String>,
-    /// Some of the members that have left recently. They may be restarting, so key changes wait for them.
-    pub restarting: BTreeSet<Arc<str>>,
+    /// The number of hosts that have failed or left, and that a new primary key would lock out.
+    pub offline_key_holders: usize,
 }
 
 impl NodeStatus {
@@ -84,7 +77,6 @@ impl NodeStatus {
             missed_events: node.missed_events(),
             late_events: node.late_events(),
             events_awaiting_join: node.events_awaiting_join_count(),
-            has_unstored_state: node.has_unstored_state(),
             reachability: node.reachability(),
             via: node.via(),
             guests: node.guest_counts(now),
@@ -97,11 +89,7 @@ impl NodeStatus {
             cluster_key_usage: network.cluster_key_usage.load(Relaxed),
             missed_key_change: node.missed_primary_key_change(),
             key_refused_by: node.key_refused_by().map(str::to_owned),
-            restarting: node
-                .recently_left(now)
-                .take(RESTARTING_NAMES_MAX)
-                .cloned()
-                .collect(),
+            offline_key_holders: node.absent_key_holders().len(),
         }
     }
 

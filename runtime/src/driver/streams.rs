@@ -26,11 +26,13 @@ use super::sockets::{LinkScope, unmap_ipv4};
 use super::stream_limits::{Eviction, StreamAuthHandle, StreamLimiter, StreamPermit, record_eviction};
 use super::tunnels::{InboundTunnel, TunnelEvent};
 use crate::address::DEFAULT_PORT;
+use crate::clock;
 use crate::go;
 use crate::panics::{isolate, isolate_task, supervise};
 use fyrd_core::endpoint::{Framing, Link};
 use fyrd_core::envelope::{Assembly, Received, Unreadable};
 use fyrd_core::node::{Cause, ExchangeId, Failure, StreamId};
+use fyrd_core::time::Time;
 use fyrd_keys::STREAM_HEADER_LEN;
 
 /// The minimum timeout for the first bytes of an inbound stream. Peers send them at once, so it allows for
@@ -71,6 +73,8 @@ pub(super) enum StreamEvent {
         auth: StreamAuthHandle,
         reply: oneshot::Sender<Vec<u8>>,
     },
+    /// An outbound stream has connected at `at`, and is about to send its message.
+    Connected { id: ExchangeId, at: Time },
     /// An outbound stream has finished. The permit keeps the reply's bytes reserved until the node has
     /// processed it.
     ExchangeFinished {
@@ -287,7 +291,7 @@ async fn exchange(job: Exchange, shared: Shared) {
         deadline,
     } = job;
     let mut permit = shared.limiter.outbound_permit();
-    let exchange = dial_and_exchange(to, &bytes, expect_reply, deadline, &mut permit, &shared);
+    let exchange = dial_and_exchange(id, to, &bytes, expect_reply, deadline, &mut permit, &shared);
     let result = isolate("an outbound stream", exchange)
         .await
         .unwrap_or_else(|panicked| Err(Failure::new(Cause::Local, panicked.to_string())));
@@ -307,6 +311,7 @@ async fn exchange(job: Exchange, shared: Shared) {
 
 /// Connects to a peer, sends a message, and reads the reply if one is expected.
 async fn dial_and_exchange(
+    id: ExchangeId,
     to: SocketAddr,
     bytes: &[u8],
     expect_reply: bool,
@@ -333,6 +338,11 @@ async fn dial_and_exchange(
             Failure::new(cause_of(&error, Cause::Unanswered), text)
         })?;
     shared.stats.traffic().tcp_connected += 1;
+    // An error means that the driver has ended.
+    let _ = shared
+        .events
+        .send(StreamEvent::Connected { id, at: clock::now() })
+        .await;
 
     let ends = (stream.local_addr().map_or(to, unmap_ipv4), to);
     let stalled = |what| Failure::new(Cause::Stalled, go::transfer_timeout(what, ends));
@@ -616,7 +626,8 @@ mod tests {
         let shared = shared();
         let deadline = Instant::now() + limit;
         let mut permit = shared.limiter.outbound_permit();
-        let result = dial_and_exchange(to, b"hello", true, deadline, &mut permit, &shared).await;
+        let result =
+            dial_and_exchange(ExchangeId(1), to, b"hello", true, deadline, &mut permit, &shared).await;
         let failure = result.map(|_| ()).expect_err("nobody answers as a member does");
         failure.cause
     }

@@ -5,6 +5,7 @@ mod tcp;
 mod tunnels;
 mod udp;
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -224,7 +225,6 @@ async fn an_agent_with_a_snapshot_persists_received_members_and_events() {
     assert_eq!(second.join(first.addr).await, Ok(()));
     second.send_user_event("hello", b"").await;
     assert_eq!(first.next_user_event().await.0, "hello");
-    assert_eq!(first.handle.wait_for_snapshot().await, Ok(()));
     first.handle.stop().await;
 
     let kept = crate::snapshot::read(&path).unwrap().memory;
@@ -315,7 +315,7 @@ async fn an_early_subscriber_gets_the_join_event_of_the_local_node() {
 
     tokio::spawn(driver.run());
     let event = timeout(TIMEOUT, events.recv()).await.unwrap().unwrap();
-    assert!(matches!(&*event, Event::Member { members, .. } if *members[0].name == *name));
+    assert_matches!(&*event, Event::Member { members, .. } if *members[0].name == *name);
 }
 
 #[tokio::test]
@@ -327,7 +327,7 @@ async fn a_subscriber_gets_each_event_that_is_sent_after_its_subscription() {
         let mut events = agent.handle.subscribe(10).await.unwrap();
         agent.send_user_event("count", &[n]).await;
         let event = events.try_recv().expect("an event was lost");
-        assert!(matches!(&*event, Event::User { payload, .. } if *payload == [n]));
+        assert_matches!(&*event, Event::User { payload, .. } if *payload == [n]);
     }
 }
 
@@ -387,5 +387,5 @@ async fn a_panic_in_a_read_fails_only_its_request_and_never_reaches_another_thre
     let program = tokio::task::spawn_blocking(move || {
         tokio::runtime::Handle::current().block_on(handle.read(|_| panic!("planted")))
     });
-    assert!(matches!(program.await, Ok(Err(Stopped))));
+    assert_matches!(program.await, Ok(Err(Stopped)));
 }

@@ -20,7 +20,7 @@ pub fn os_error(error: &io::Error) -> String {
     let mut chars = text.chars();
     chars
         .next()
-        .map_or_else(String::new, |first| first.to_lowercase().chain(chars).collect())
+        .map_or_default(|first| first.to_lowercase().chain(chars).collect())
 }
 
 /// The messages for the most common errors. They are the same on every system; Windows would localise its own.

@@ -141,6 +141,9 @@ pub(super) fn store(list: &mut HostList, from: &str, by: HostId, statement: &Sta
         }
         Claim::Revoke(key) => warn!(target: "agent", "{from} has revoked the host key {}", key.fingerprint()),
         Claim::Restore(_) => info!(target: "agent", "{from} has undone the revocation of a host key"),
+        Claim::Grant(grant) if grant.is_cancellation() => {
+            info!(target: "agent", "{from} has cancelled the grant of a removed host")
+        }
         Claim::Grant(_) => {
             info!(target: "agent", "{from} allows offline hosts to fetch their recovery tokens")
         }

@@ -4,6 +4,9 @@
 //! A [grant](super) is valid only while the key of its rotation is the primary key, and proves that its author knew
 //! that key. So a rotation after a theft implicitly cancels all grants, and the attacker cannot create any for the
 //! new key. An expired grant authorises nothing, but still records which cluster key its hosts have.
+//!
+//! `force-leave` cancels the grants of a host. A cancellation names the host and its ticket, so it also covers a grant
+//! that arrives later, or that a rotation has carried over.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -86,7 +89,7 @@ impl HostKeys {
         };
 
         let trust = Trust::of(&list, TrustPolicy::All);
-        let hosts = |grant: &Grant| grant.hosts.clone();
+        let hosts = |grant: Grant| grant.hosts;
         let granted: BTreeSet<u64> = valid_grants(&list, ring.primary()).flat_map(hosts).collect();
         let recorded: BTreeSet<u64> = ring
             .keys()
@@ -108,13 +111,37 @@ impl HostKeys {
         ))
     }
 
+    /// Cancels the grants of a host that an operator has removed. `is_local` is true if this agent got the command.
+    pub(super) async fn cancel_grants(&self, name: &str, is_local: bool) {
+        for (cancellation, must_deliver) in missing_cancellations(&self.cached_list(), name, is_local) {
+            if let Err(problem) = self.store_cancellation(cancellation, must_deliver).await {
+                warn!(target: "agent", "Failed to cancel the grant of {name}: {problem}. Repeat 'fyrd force-leave'");
+            }
+        }
+    }
+
+    async fn store_cancellation(&self, cancellation: Grant, must_deliver: bool) -> Result<(), Problem> {
+        let statement = Statement::new(Claim::Grant(cancellation))?;
+        self.keep_statement(&self.name, self.own(), statement.clone())
+            .await?;
+        if !must_deliver {
+            return Ok(());
+        }
+
+        self.change(|list, today| {
+            list.add_own_statement(statement, self.own(), today);
+            Ok(())
+        })
+        .await
+    }
+
     /// Creates the recovery token for a host that has presented this ticket, if a valid grant covers it.
     pub(super) async fn granted_token(&self, name: &str, ticket: &Key) -> Option<String> {
         let list = self.cached_list();
         let ring = self.shareable_keyring().await.ok()?;
         let key = Trust::of(&list, TrustPolicy::All).token_key(name)?;
         let is_for_host =
-            |grant: &Grant| grant.ticket == *ticket && grant.hosts.contains(&Grant::abbreviate(key));
+            |grant: Grant| grant.ticket == *ticket && grant.hosts.contains(&Grant::abbreviate(key));
         if !valid_grants(&list, ring.primary()).any(is_for_host) {
             return None;
         }
@@ -140,22 +167,53 @@ impl HostKeys {
 
 /// The tickets of all valid grants, the latest first.
 pub(super) fn tickets(list: &HostList, primary: &Key) -> Vec<Key> {
-    let mut tickets: Vec<Key> = valid_grants(list, primary)
-        .map(|grant| grant.ticket.clone())
-        .collect();
+    let mut tickets: Vec<Key> = valid_grants(list, primary).map(|grant| grant.ticket).collect();
     tickets.reverse();
     tickets.dedup();
     tickets.truncate(fyrd_keys::MAX_KEYS);
     tickets
 }
 
-/// Removes the expired grants that no rotation can carry over.
+/// Removes the expired grants that no rotation can carry over, and the cancellations of such grants.
 pub(super) fn prune_expired(list: &mut HostList, ring: &Keyring) {
     let proofs: Vec<Key> = ring.keys().map(derive_proof).collect();
     let now = unix_seconds();
-    list.entries.retain(|entry| {
-        as_grant(entry).is_none_or(|grant| now < grant.until || proofs.contains(&grant.proof))
-    });
+    let grants = list.entries.iter().filter_map(as_grant);
+    let unexpired: Vec<Grant> = grants.filter(|grant| now < grant.until).cloned().collect();
+
+    let is_needed = |grant: &Grant| {
+        let cancels = |other: &Grant| other.hosts.iter().any(|host| grant.cancels(other, *host));
+        now < grant.until || proofs.contains(&grant.proof) || unexpired.iter().any(cancels)
+    };
+    list.entries.retain(|entry| as_grant(entry).is_none_or(is_needed));
+}
+
+/// The cancellations that the removal of this host still needs, each with true if this agent has to deliver it.
+///
+/// Gossip tells the live members of a removal. Those that are down learn of it from the agent that got the command, or
+/// from the grant's author. If all members delivered it, the number of messages would be quadratic.
+fn missing_cancellations(list: &HostList, name: &str, is_local: bool) -> Vec<(Grant, bool)> {
+    let now = unix_seconds();
+    let grants = || {
+        list.entries
+            .iter()
+            .filter_map(|entry| Some((as_grant(entry)?, entry.is_own())))
+    };
+    if grants().all(|(grant, _)| grant.until <= now) {
+        return Vec::new();
+    }
+    let Some(host) = Trust::of(list, TrustPolicy::All).key(name).map(Grant::abbreviate) else {
+        return Vec::new();
+    };
+
+    let mut missing = Vec::new();
+    for (grant, is_author) in grants().filter(|(grant, _)| now < grant.until && grant.hosts.contains(&host)) {
+        let must_deliver = is_local || is_author;
+        if !grants().any(|(other, is_own)| other.cancels(grant, host) && (is_own || !must_deliver)) {
+            missing.push((grant.cancellation(host), must_deliver));
+        }
+    }
+    missing
 }
 
 /// True if the host was last seen with a cluster key that has since been removed.
@@ -165,17 +223,25 @@ fn has_missed_rotation(list: &HostList, ring: &Keyring, name: &str) -> bool {
 }
 
 /// The grants that have not expired, and were made for this primary key.
-fn valid_grants<'l>(list: &'l HostList, primary: &Key) -> impl Iterator<Item = &'l Grant> + use<'l> {
+fn valid_grants<'l>(list: &'l HostList, primary: &Key) -> impl Iterator<Item = Grant> + use<'l> {
     let now = unix_seconds();
     grants_for_key(list, primary).filter(move |grant| now < grant.until)
 }
 
-fn grants_for_key<'l>(list: &'l HostList, primary: &Key) -> impl Iterator<Item = &'l Grant> + use<'l> {
+/// The grants that were made for this primary key, without the hosts that have been removed since.
+fn grants_for_key<'l>(list: &'l HostList, primary: &Key) -> impl Iterator<Item = Grant> + use<'l> {
     let proof = derive_proof(primary);
-    list.entries
-        .iter()
-        .filter_map(as_grant)
-        .filter(move |grant| grant.proof == proof)
+    let grants = list.entries.iter().filter_map(as_grant);
+    let (cancellations, grants): (Vec<&Grant>, Vec<&Grant>) =
+        grants.partition(|grant| grant.is_cancellation());
+
+    let for_key = grants.into_iter().filter(move |grant| grant.proof == proof);
+    for_key.filter_map(move |grant| {
+        let mut rest = grant.clone();
+        rest.hosts
+            .retain(|host| !cancellations.iter().any(|other| other.cancels(grant, *host)));
+        (!rest.hosts.is_empty()).then_some(rest)
+    })
 }
 
 fn as_grant(entry: &StoredStatement) -> Option<&Grant> {

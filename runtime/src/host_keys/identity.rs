@@ -1,11 +1,9 @@
 //! Loads this host's key pair, replaces it on a cloned host, and records when it has changed.
 
-use std::path::Path;
-
-use fyrd_keys::{HostFileError, HostKey, KnownHosts};
+use fyrd_keys::{HostFileError, HostKey, HostKeyFile, KnownHosts};
 use tracing::warn;
 
-use super::list::{HostList, Owner};
+use super::list::{HostList, LocalHost};
 use super::statement::{Claim, Statement};
 use crate::problem::Problem;
 
@@ -26,17 +24,14 @@ pub struct Identity<'a> {
 /// from a cloned disk, and a clone must not keep the original's private key. The old key is only set aside while
 /// the snapshot keeps the state of its name.
 pub(super) fn open(
-    keyring: &Path,
+    file: &HostKeyFile,
     node: Identity<'_>,
     list: Option<&HostList>,
 ) -> Result<HostKey, HostFileError> {
     let own_name = (!node.has_foreign_snapshot).then_some(node.name);
-    HostKey::discard_set_aside(
-        keyring,
-        node.former_names.iter().map(String::as_str).chain(own_name),
-    );
+    HostKey::discard_set_aside(file, node.former_names.iter().map(String::as_str).chain(own_name));
 
-    let pair = HostKey::open(keyring)?;
+    let pair = HostKey::open(file)?;
     let owner = list.and_then(|list| list.owner.as_ref());
     let is_foreign = match owner {
         Some(owner) => owner.key == pair.id() && owner.name != storable_name(node.name),
@@ -46,16 +41,16 @@ pub(super) fn open(
     let is_owner = |name: &&String| owner.is_some_and(|owner| owner.name == storable_name(name));
     if is_foreign && let Some(name) = node.former_names.iter().find(is_owner) {
         // After an error, the key is replaced all the same.
-        let _ = HostKey::set_aside(keyring, name);
+        let _ = HostKey::set_aside(file, name);
     }
-    if HostKey::restore(keyring, node.name)? {
-        return HostKey::open(keyring);
+    if HostKey::restore(file, node.name)? {
+        return HostKey::open(file);
     }
     if !is_foreign {
         return Ok(pair);
     }
 
-    let pair = HostKey::replace(keyring)?;
+    let pair = HostKey::replace(file)?;
     warn!(
         target: "agent",
         "The host key was used under another node name, so this host was renamed or cloned. Its new host key is {}",
@@ -73,7 +68,7 @@ pub(super) fn record_owner(
 ) -> Result<(), Problem> {
     let name = storable_name(name);
     let key = pair.id();
-    let owner = Owner {
+    let owner = LocalHost {
         name: name.clone(),
         key,
         serial: list.serial(),

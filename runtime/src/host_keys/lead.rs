@@ -11,9 +11,9 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 
 use super::{Exclusion, HostKeys};
-use crate::driver::{Handle, RotationHandle, RotationUpdate};
+use crate::driver::{Handle, RotationHandle, RotationUpdate, Stopped};
 use crate::problem::Problem;
-use fyrd_core::rotation::{Command, Job, Plan, Progress, RotationId};
+use fyrd_core::rotation::{Command, Job, Plan, Progress, RotationId, SingleStep};
 use fyrd_core::serf::keyring::KeyBytes;
 
 /// A rotation that this agent leads for one client. Dropping it cancels the rotation.
@@ -26,6 +26,7 @@ pub struct Rotation {
     new_key: Option<NewKey>,
     /// The excluded hosts, until the others have been told to revoke their keys.
     exclusion: Option<Exclusion>,
+    single_step: Option<SingleStep>,
 }
 
 /// The new key of a rotation.
@@ -60,6 +61,10 @@ impl Rotation {
     ) -> Result<Rotation, Problem> {
         let id = SysRng.try_next_u64().map_err(|error| error.to_string())?;
         let id = RotationId(NonZeroU64::new(id).unwrap_or(NonZeroU64::MIN));
+        let single_step = match &plan {
+            Plan::Single(step) => Some(step.clone()),
+            _ => None,
+        };
         let handle = driver.start_rotation(id, plan, timeout).await;
         Ok(Rotation {
             handle: handle.map_err(|stopped| stopped.to_string())?,
@@ -67,7 +72,24 @@ impl Rotation {
             hosts: hosts.cloned(),
             new_key: None,
             exclusion: None,
+            single_step,
         })
+    }
+
+    /// Performs a single step, and returns its final report. It waits up to `max_wait` for members that have just left.
+    pub async fn run_single(
+        driver: &Handle,
+        step: SingleStep,
+        max_wait: Duration,
+    ) -> Result<Progress, Problem> {
+        let mut rotation = Rotation::start(driver, None, Plan::Single(step), max_wait).await?;
+        loop {
+            match rotation.handle.next().await {
+                Some(RotationUpdate::Progress(progress)) if progress.is_final() => return Ok(progress),
+                Some(_) => {}
+                None => return Err(Stopped.to_string().into()),
+            }
+        }
     }
 
     /// Generates a new key, and starts a rotation that distributes it only to the chosen hosts.
@@ -102,6 +124,11 @@ impl Rotation {
         rotation.new_key = Some(new_key);
         rotation.exclusion = Some(options.exclusion);
         Ok(rotation)
+    }
+
+    /// The step, if the rotation is only that.
+    pub fn single_step(&self) -> Option<&SingleStep> {
+        self.single_step.as_ref()
     }
 
     /// The new key.

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use chrono::NaiveDate;
 use fyrd_keys::{HostFileError, HostId, KnownHosts, MAX_HOSTS};
+use jiff::civil::Date;
 
 use super::lines::{self, Digest};
 use super::statement::{Claim, Statement, StoredStatement, split_fields};
@@ -26,7 +26,7 @@ const ABSENT_PREFIX: &str = "# absent since key";
 pub(super) struct HostList {
     /// The first key of each host, and the day on which it was learned.
     pub first_keys: Arc<KnownHosts>,
-    pub owner: Option<Owner>,
+    pub owner: Option<LocalHost>,
     pub seen: Arc<BTreeMap<Arc<str>, LastContact>>,
     /// The statements, in the order of receipt.
     pub entries: Vec<StoredStatement>,
@@ -45,7 +45,7 @@ pub(super) struct HostList {
 
 /// The host that the file belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Owner {
+pub(super) struct LocalHost {
     pub name: String,
     pub key: HostId,
     /// The serial number of its last statement. A change of its host key also increments it.
@@ -56,7 +56,7 @@ pub(super) struct Owner {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LastContact {
     /// The last day on which it was alive.
-    pub day: NaiveDate,
+    pub day: Date,
     pub has_left: bool,
     /// The serial number of the last statement from this host that it has acknowledged.
     pub delivered: u64,
@@ -136,7 +136,7 @@ impl HostList {
     }
 
     /// The record of the last contact with a host. A missing one is created with today's date.
-    pub fn seen_mut(&mut self, name: &str, today: NaiveDate) -> &mut LastContact {
+    pub fn seen_mut(&mut self, name: &str, today: Date) -> &mut LastContact {
         let seen = Arc::make_mut(&mut self.seen).entry(self.first_keys.share_name(name));
         seen.or_insert_with(|| LastContact {
             day: today,
@@ -146,7 +146,7 @@ impl HostList {
 
     /// The key that a host last presented; `None` if it has none, or is unknown.
     pub fn presented_key(&self, name: &str) -> Option<HostId> {
-        match self.seen.get(name).map(|seen| seen.presented).unwrap_or_default() {
+        match self.seen.get(name).map_or_default(|seen| seen.presented) {
             PresentedKey::First => self.first_keys.get(name).map(|host| host.id),
             PresentedKey::Other(key) => Some(key),
             PresentedKey::NoKey => None,
@@ -192,11 +192,11 @@ impl HostList {
     }
 
     fn parse_record(&mut self, line: &str) -> Option<()> {
-        let day = |text: &str| text.parse::<NaiveDate>().ok().map(|day| day.to_string());
+        let day = |text: &str| parse_day(text).map(|day| day.to_string());
         match split_fields(line)? {
             (["self"], rest) => {
                 let ([key, serial], name) = split_fields(rest)?;
-                self.owner = Some(Owner {
+                self.owner = Some(LocalHost {
                     name: name.to_owned(),
                     key: key.parse().ok()?,
                     serial: serial.parse().ok()?,
@@ -229,7 +229,7 @@ impl HostList {
     fn lines(&self) -> impl Iterator<Item = String> {
         let invalid = self.invalid.iter().map(|(_, line)| line.clone());
         let owner = self.owner.iter();
-        let owner = owner.map(|Owner { name, key, serial }| format!("self {key} {serial} {name}"));
+        let owner = owner.map(|LocalHost { name, key, serial }| format!("self {key} {serial} {name}"));
         let primaries = self.primaries.iter().map(|key| format!("primary {key}"));
 
         let entries = self.entries.iter().map(|entry| {
@@ -265,7 +265,7 @@ impl HostList {
         let seen = &self.seen;
         Arc::make_mut(&mut self.first_keys).make_room_by(|name, host| {
             let seen = seen.get(name)?;
-            let span = seen.day - host.day.parse::<NaiveDate>().ok()?;
+            let span = seen.day.duration_since(parse_day(&host.day)?);
             Some((!seen.has_left, span))
         });
         self.drop_orphans();
@@ -440,4 +440,9 @@ fn an_absence_record_without_a_matching_host_line_is_dropped_on_load() {
     let path = directory.path().join("list");
     std::fs::write(&path, "# absent since key 0123abcd removed\n").unwrap();
     assert!(HostList::load(&path).unwrap().absent.is_empty());
+}
+
+/// Parses a day such as 2026-03-01, also without the leading zeros.
+pub fn parse_day(text: &str) -> Option<Date> {
+    Date::strptime("%Y-%m-%d", text).ok()
 }

@@ -208,8 +208,8 @@ impl<'v> ListingBuilder<'v> {
         ListedHost {
             name: name.to_owned(),
             key,
-            day: first.map(|host| host.day.clone()).unwrap_or_default(),
-            last_seen: seen.map(|seen| seen.day.to_string()).unwrap_or_default(),
+            day: first.map_or_default(|host| host.day.clone()),
+            last_seen: seen.map_or_default(|seen| seen.day.to_string()),
             state,
             confirmed: confirmed.map(|entry| (self.sender(entry, name), entry.day.clone())),
             remark,
@@ -226,7 +226,7 @@ impl<'v> ListingBuilder<'v> {
                 .get(name)
                 .is_some_and(|seen| seen.presented == PresentedKey::NoKey)
         {
-            let remark = "cannot take part: it runs Serf, or has no keyring_file";
+            let remark = "cannot take part: it runs Serf, or has nowhere to keep a host key";
             return (KeyState::NoKey, remark.to_owned());
         }
 
@@ -384,7 +384,7 @@ mod tests {
             "has another key now, {}, which is not trusted",
             key(10).fingerprint()
         );
-        let no_key = "cannot take part: it runs Serf, or has no keyring_file";
+        let no_key = "cannot take part: it runs Serf, or has nowhere to keep a host key";
         let expected = [
             (
                 " space",

@@ -37,21 +37,26 @@ mod sync;
 mod trust;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use fyrd_keys::{HostId, HostKey, KnownHosts};
+use fyrd_keys::{HostId, HostKey};
+use jiff::Timestamp;
+use jiff::civil::Date;
+use jiff::tz::Offset;
 use tokio::sync::Notify;
 use tracing::info;
 use zeroize::Zeroizing;
 
 use crate::clock;
 use crate::driver::Handle;
+use crate::keys::HostKeyFiles;
 use crate::problem::Problem;
 use fyrd_core::serf::MemberStatus;
 pub use identity::Identity;
 use list::HostList;
 pub use list::is_fingerprint;
+pub use list::parse_day;
 use listing::ListingBuilder;
 pub use listing::{KeyState, ListedHost, Listing};
 pub use requests::answer_status_query;
@@ -65,8 +70,7 @@ pub struct HostKeys {
     name: String,
     /// The cluster's label.
     label: String,
-    /// The path of the keyring file. The host key and `known-hosts` are stored next to it.
-    keyring: PathBuf,
+    files: HostKeyFiles,
     driver: Handle,
     own: Mutex<Arc<HostKey>>,
     /// Held while the file is read and written.
@@ -80,12 +84,11 @@ pub struct HostKeys {
 type Members = BTreeMap<Arc<str>, MemberStatus>;
 
 impl HostKeys {
-    /// Loads this host's key pair from the file next to the keyring, or generates it. On failure, logs the reason and
+    /// Loads this host's key pair from its file, or generates it. On failure, logs the reason and
     /// returns `None`; the agent then runs without a host key.
-    pub fn open(keyring: &Path, node: Identity<'_>, driver: &Handle) -> Option<Arc<HostKeys>> {
-        let path = KnownHosts::path(keyring);
-        let mut list = HostList::load(&path).ok();
-        let own = identity::open(keyring, node, list.as_ref());
+    pub fn open(files: &HostKeyFiles, node: Identity<'_>, driver: &Handle) -> Option<Arc<HostKeys>> {
+        let mut list = HostList::load(&files.known_hosts).ok();
+        let own = identity::open(&files.own, node, list.as_ref());
         let own = own
             .inspect_err(|error| info!(target: "agent", "{NO_HOST_KEY_MESSAGE}: {error}"))
             .ok()?;
@@ -94,13 +97,13 @@ impl HostKeys {
         if let Some(list) = &mut list
             && identity::record_owner(list, node.name, &own, &today().to_string()).is_ok()
         {
-            let _ = list.save(&path);
+            let _ = list.save(&files.known_hosts);
         }
 
         Some(Arc::new(HostKeys {
             name: node.name.to_owned(),
             label: node.label.to_owned(),
-            keyring: keyring.to_owned(),
+            files: files.clone(),
             driver: driver.clone(),
             own: Mutex::new(Arc::new(own)),
             file: Default::default(),
@@ -252,8 +255,8 @@ impl HostKeys {
         {
             let _file = self.file.lock().await;
             let old = self.key_pair();
-            let keyring = self.keyring.clone();
-            let new = sync::run_blocking(move || old.renew(&keyring)).await?;
+            let file = self.files.own.clone();
+            let new = sync::run_blocking(move || old.renew(file)).await?;
             info!(target: "agent", "Renewed the host key: the new one is {}", new.id().fingerprint());
             *lock(&self.own) = Arc::new(new);
         }
@@ -367,9 +370,9 @@ const NO_HOST_KEY_MESSAGE: &str =
     "This host has no host key, so a rotation that excludes a stolen host cannot reach it";
 
 /// The current day in UTC.
-fn today() -> chrono::NaiveDate {
-    let now = chrono::DateTime::from_timestamp_nanos(clock::to_unix(clock::now()).as_nanos() as i64);
-    now.date_naive()
+fn today() -> Date {
+    let now = Timestamp::UNIX_EPOCH + Duration::from_nanos(clock::to_unix(clock::now()).as_nanos());
+    Offset::UTC.to_datetime(now).date()
 }
 
 fn unix_seconds() -> u64 {

@@ -37,7 +37,7 @@ pub(super) enum Claim {
 /// Authorises hosts that were offline during a rotation to fetch their recovery tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Grant {
-    /// The expiry, in seconds since 1970.
+    /// The expiry, in seconds since 1970. It is 0 in a [cancellation](Grant::cancellation).
     pub until: u64,
     /// Proves that the author knew the rotation's new key, from which it is derived.
     pub proof: Key,
@@ -48,6 +48,25 @@ pub(super) struct Grant {
 }
 
 impl Grant {
+    /// The statement that cancels all grants with this ticket for one host. It has the form of an expired grant.
+    pub fn cancellation(&self, host: u64) -> Grant {
+        Grant {
+            until: 0,
+            proof: self.proof.clone(),
+            ticket: self.ticket.clone(),
+            hosts: vec![host],
+        }
+    }
+
+    pub fn is_cancellation(&self) -> bool {
+        self.until == 0
+    }
+
+    /// True if this is a cancellation that applies to this host of `grant`.
+    pub fn cancels(&self, grant: &Grant, host: u64) -> bool {
+        self.is_cancellation() && self.hosts.contains(&host) && self.ticket == grant.ticket
+    }
+
     /// The first half of a host key's fingerprint.
     pub fn abbreviate(key: HostId) -> u64 {
         u64::from_str_radix(&key.fingerprint()[..16], 16).expect("a fingerprint has 32 hexadecimal digits")

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use chrono::NaiveDate;
 use fyrd_keys::{Fingerprint, HostFileError, HostId, KnownHosts};
+use jiff::civil::Date;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
@@ -58,7 +58,7 @@ impl State {
 struct UnsavedEvents {
     left: Vec<Arc<str>>,
     primaries: Vec<Fingerprint>,
-    /// The statements of rotations, each with the name and key of its leader.
+    /// The statements of rotations and the cancellations of grants, each with the name and key of its author.
     statements: Vec<(String, HostId, Statement)>,
 }
 
@@ -145,6 +145,10 @@ impl HostKeys {
             KeyUpdate::Exchange(Event::Token { token, replaces }) => {
                 self.install_fetched_token(&token, replaces).await
             }
+            KeyUpdate::Exchange(Event::Removed { name, is_local }) => {
+                self.cancel_grants(&name, is_local).await;
+                return None;
+            }
             KeyUpdate::Exchange(_) => {}
             KeyUpdate::Primary(fingerprint) => {
                 lock(&self.state).unsaved.primaries.push(fingerprint);
@@ -191,12 +195,23 @@ impl HostKeys {
         if Trust::of(&list, TrustPolicy::All).should_store(by, &statement) {
             // Release this reference, so that the update changes the tables in place instead of copying them.
             drop(list);
-            lock(&self.state)
-                .unsaved
-                .statements
-                .push((leader.to_owned(), by, statement));
-            self.refresh().await?;
+            self.keep_statement(leader, by, statement).await?;
         }
+        Ok(())
+    }
+
+    /// Adds a statement that this host does not deliver. It applies even on a full disk, and the write is retried.
+    pub(super) async fn keep_statement(
+        &self,
+        from: &str,
+        by: HostId,
+        statement: Statement,
+    ) -> Result<(), Problem> {
+        lock(&self.state)
+            .unsaved
+            .statements
+            .push((from.to_owned(), by, statement));
+        self.refresh().await?;
         Ok(())
     }
 
@@ -215,7 +230,7 @@ impl HostKeys {
         change: impl FnOnce(&mut HostList, &str) -> Result<(), Problem>,
     ) -> Result<(Arc<HostList>, Members, Result<(), Problem>), Problem> {
         let _file = self.file.lock().await;
-        let path = KnownHosts::path(&self.keyring);
+        let path = self.files.known_hosts.clone();
         let today = today();
 
         let source = path.clone();
@@ -385,7 +400,7 @@ fn read_node_state(node: &Node) -> (Members, BTreeSet<Arc<str>>, BTreeMap<Arc<st
 fn record_presented_keys<'n>(
     list: &mut HostList,
     learned: &'n BTreeMap<Arc<str>, Peer>,
-    today: NaiveDate,
+    today: Date,
 ) -> Vec<&'n str> {
     let mut changed = Vec::new();
     for (name, peer) in learned {
@@ -432,7 +447,7 @@ fn record_primary_key(list: &mut HostList, members: &Members, primary: &str) {
 }
 
 /// Records which hosts are alive, and which have left.
-fn record_presence(list: &mut HostList, members: &Members, left: &[Arc<str>], today: NaiveDate) {
+fn record_presence(list: &mut HostList, members: &Members, left: &[Arc<str>], today: Date) {
     let left = left.iter().map(|name| (name, &MemberStatus::Left));
     for (name, status) in left.chain(members) {
         if list.first_keys.get(name).is_none() {

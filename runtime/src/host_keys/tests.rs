@@ -8,6 +8,7 @@ mod start;
 mod statements;
 
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use fyrd_keys::{Key, Keyring};
@@ -54,11 +55,15 @@ impl Host {
 
     /// Reopens the files, as a restart under this name would.
     fn reopen(&mut self, name: &str) {
-        self.hosts = open(&self.hosts.keyring, name, &self.hosts.driver);
+        self.hosts = open_files(&self.hosts.files, name, &self.hosts.driver);
+    }
+
+    fn keyring(&self) -> PathBuf {
+        self.path().with_extension("")
     }
 
     fn path(&self) -> PathBuf {
-        KnownHosts::path(&self.hosts.keyring)
+        self.hosts.files.known_hosts.clone()
     }
 
     fn stored_list(&self) -> HostList {
@@ -122,13 +127,17 @@ fn driver_config(name: &str, addr: SocketAddr, keyring: &Path) -> DriverConfig {
 }
 
 fn open(keyring: &Path, name: &str, driver: &Handle) -> Arc<HostKeys> {
+    open_files(&HostKeyFiles::beside(keyring), name, driver)
+}
+
+fn open_files(files: &HostKeyFiles, name: &str, driver: &Handle) -> Arc<HostKeys> {
     let identity = Identity {
         name,
         label: "",
         has_foreign_snapshot: false,
         former_names: &[],
     };
-    HostKeys::open(keyring, identity, driver).unwrap()
+    HostKeys::open(files, identity, driver).unwrap()
 }
 
 fn cluster_key(number: u8) -> Key {

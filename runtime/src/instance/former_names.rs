@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use fyrd_core::endpoint::PingTarget;
 use fyrd_core::serf::{Event, MemberEventKind};
-use fyrd_keys::HostKey;
+use fyrd_keys::{HostKey, HostKeyFile};
 use tracing::info;
 
 use crate::driver::Handle;
@@ -20,7 +20,7 @@ pub(super) const EVENT_QUEUE_LEN: usize = 1 << 18;
 pub(super) struct FormerNames {
     pub names: Vec<String>,
     pub snapshot: PathBuf,
-    pub keyring_file: Option<PathBuf>,
+    pub host_key: Option<HostKeyFile>,
 }
 
 impl FormerNames {
@@ -54,8 +54,8 @@ impl FormerNames {
         // After an error, the next start deletes what has expired.
         let _ = blocking::run(move || {
             snapshot::forget_former_names(&self.snapshot);
-            if let Some(keyring) = &self.keyring_file {
-                HostKey::discard_set_aside(keyring, []);
+            if let Some(file) = &self.host_key {
+                HostKey::discard_set_aside(file, []);
             }
         })
         .await;

@@ -5,6 +5,7 @@
 //! each other, and jobs spread over the hosts. When a host goes, only its own jobs move. While a failure is being
 //! detected, or during a network partition, hosts can know different members and so name different owners.
 
+use fyrd_core::escape::escaped;
 use fyrd_core::serf::tags::GUEST;
 use fyrd_core::serf::{Member, Tags};
 use sha2::{Digest, Sha256};
@@ -93,7 +94,7 @@ impl NoOwner {
             return self.to_string();
         }
 
-        let names: Vec<_> = inherited.into_iter().map(str::escape_debug).collect();
+        let names: Vec<_> = inherited.into_iter().map(escaped).collect();
         let shown: Vec<String> = names
             .iter()
             .take(MAX_NAMES_SHOWN)

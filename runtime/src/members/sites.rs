@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fyrd_core::escape::escaped;
 use fyrd_core::node::{DeadLink, Node, Site};
 
 use super::ready::is_ready;
@@ -54,7 +55,7 @@ pub fn lookalike_warnings<'a>(names: impl Iterator<Item = &'a str>) -> Vec<Strin
         groups
             .entry(name.trim().to_lowercase())
             .or_default()
-            .push(format!("{name:?}"));
+            .push(format!("\"{}\"", escaped(name)));
     }
     let warning = |names: Vec<String>| {
         format!(

@@ -7,8 +7,10 @@
 //! PATH/essence-1           the log
 //! PATH/drain               the reason for a drain of this host
 //! PATH/.keyring-*          the stored keyring and its key slots
-//! PATH/.binding            the bind address and label, in a default snapshot
-//! PATH/.bypassed           exists if the node has run without this snapshot since
+//! PATH/.host-key-KEY       the encrypted host key, without a keyring file
+//! PATH/.known-hosts        the other hosts' keys, without a keyring file
+//! PATH/.binding            the card of a default snapshot
+//! PATH/.reserve            deleted when the disk is full
 //! PATH/.former-HASH/       the state of one of the node's former names
 //! PATH/unreadable-TIME/    a store that could not be read
 //! ```
@@ -28,7 +30,7 @@ use super::error::{OpenError, os_error_message};
 use super::files::{
     self, POLL_INTERVAL, file_names, length_if_same, private_file_options, rename, timestamp,
 };
-use super::log;
+use super::format::log;
 use super::names::{self, Entry, FIRST_STORE, LOCK_FILE, OWNER_FILE, SET_ASIDE_PREFIX};
 use fyrd_keys::replace::{is_temporary, retry_while_held};
 

@@ -1,12 +1,15 @@
 //! The snapshot's two copies: the store (a sled database) and an append-only log. Each batch is written to
-//! both, first to the store.
+//! both before either is synced.
 
-use super::batch::Batch;
+use std::fs;
+
 use super::directory::SnapshotDirectory;
 use super::error::{StorageError, catch_sled_panic};
-use super::image::{Image, Owner};
-use super::log::{self, Log};
-use super::store::Store;
+use super::files::{self, is_out_of_space};
+use super::format::batch::Batch;
+use super::format::image::{Image, SnapshotNode};
+use super::format::log::{self, Log};
+use super::format::store::Store;
 use fyrd_core::time::Time;
 
 /// The store is never compacted below this size. Above it, it is compacted once it takes more than
@@ -29,7 +32,7 @@ impl Disk {
     /// Writes a new log and a new store that hold only this batch.
     pub fn create(
         directory: &SnapshotDirectory,
-        owner: &Owner,
+        owner: &SnapshotNode,
         batch: &Batch,
         now: Time,
     ) -> Result<Disk, StorageError> {
@@ -41,9 +44,18 @@ impl Disk {
     }
 
     /// Replaces both copies. The log comes first, because it is replaced in one step: if the disk has no room for the
-    /// new log, the old log and the old store stay.
+    /// new log, the old log stays.
     pub fn replace(directory: &SnapshotDirectory, image: &Image) -> Result<Disk, StorageError> {
-        let log = Log::create(&directory.path, image)?;
+        let log = match Log::create(&directory.path, image) {
+            // sled keeps growing, and may have taken the room of the reserve. A complete log has all that was reported as stored.
+            Err(StorageError::Io(error))
+                if is_out_of_space(&error) && log::read(&directory.path)?.is_complete() =>
+            {
+                files::retry_until_closed(|| fs::remove_dir_all(&directory.store)).map_err(|_| error)?;
+                Log::create(&directory.path, image)?
+            }
+            created => created?,
+        };
         Ok(Disk::new(directory, Store::create(&directory.store, image)?, log))
     }
 
@@ -51,7 +63,7 @@ impl Disk {
     /// log.
     pub fn resume(
         directory: &SnapshotDirectory,
-        owner: &Owner,
+        owner: &SnapshotNode,
         mut store: Store,
         batch: &Batch,
         now: Time,
@@ -89,8 +101,11 @@ impl Disk {
             self.check_files(directory)?;
             let changes = self.store.changes(batch)?;
             self.store.apply(&changes, batch, now)?;
-            self.store.flush()?;
+            // sled has its blocks allocated as it writes. So with the log's sync first, a file system commits its
+            // journal once for both files.
+            self.store.write_buffers()?;
             self.log.append(&changes, &self.store.checkpoint, batch.left)?;
+            self.store.sync()?;
             if self.log.needs_compaction(&self.store.checkpoint) {
                 self.log.close();
                 self.log = Log::create(&directory.path, &self.store.read_intact()?)?;

@@ -73,13 +73,21 @@ pub enum OpenError {
         /// The path at which a snapshot was expected.
         path: PathBuf,
         /// The kind of file at the path.
-        found: Found,
+        found: PathContents,
+    },
+    /// The snapshot has been moved to another path.
+    #[error("open {}: the snapshot has been moved to {}; start the agent with that path", path.display(), to.display())]
+    Moved {
+        /// The directory that had the snapshot.
+        path: PathBuf,
+        /// Its new path.
+        to: PathBuf,
     },
 }
 
 /// What was found at a path instead of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Found {
+pub enum PathContents {
     /// A regular file instead of a directory.
     #[error("this file is not a Fyrd snapshot, but may be a Serf snapshot")]
     File,

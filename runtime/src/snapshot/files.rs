@@ -4,11 +4,11 @@
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chrono::Utc;
+use jiff::Timestamp;
 use sha2::{Digest, Sha256};
 
 use fyrd_keys::replace::{parent, sync_directory};
@@ -142,11 +142,45 @@ pub(super) fn length_if_same(file: Option<&File>, path: &Path) -> Option<u64> {
 
 /// The current UTC time for use in file names, precise enough to make them unique.
 pub(super) fn timestamp() -> impl Display {
-    Utc::now().format("%Y%m%dT%H%M%S%.6fZ")
+    Timestamp::now().strftime("%Y%m%dT%H%M%S%.6fZ")
 }
 
 pub(super) fn is_missing(path: &Path) -> bool {
     fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+}
+
+pub(super) fn is_out_of_space(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+/// True if the disk cannot be written at the moment: it is full or read-only, as the root of a container may be.
+pub(super) fn is_unwritable(error: &io::Error) -> bool {
+    is_out_of_space(error) || error.kind() == ErrorKind::ReadOnlyFilesystem
+}
+
+/// True if the file belongs to another user than this process.
+#[cfg(unix)]
+pub(super) fn has_other_owner(path: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt;
+
+    fs::symlink_metadata(path).is_ok_and(|file| file.uid() != nix::unistd::geteuid().as_raw())
+}
+
+/// Windows has no state directories of other users to search.
+#[cfg(not(unix))]
+pub(super) fn has_other_owner(_: &Path) -> bool {
+    false
+}
+
+/// The absolute path without links. Its last parts need not exist.
+pub fn resolved(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let existing = nearest_existing(&path);
+    let missing = path.strip_prefix(existing).unwrap_or(Path::new(""));
+    match fyrd_keys::replace::destination(existing) {
+        Ok(real) => real.components().chain(missing.components()).collect(),
+        Err(_) => path,
+    }
 }
 
 /// Renames a directory or file. Returns once the new name is on the disk.

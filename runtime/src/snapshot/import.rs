@@ -11,12 +11,12 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use super::SnapshotConfig;
-use super::batch::Batch;
 use super::directory::SnapshotDirectory;
 use super::error::{OpenError, StorageError};
-use super::files::{self, is_missing};
-use super::image::{Image, Owner, UNKNOWN_IDENTITY};
-use super::log::{self, Log};
+use super::files::{self, is_missing, is_unwritable};
+use super::format::batch::Batch;
+use super::format::image::{Image, SnapshotNode, UNKNOWN_IDENTITY};
+use super::format::log::{self, Log};
 use super::serf_text::{self, Imported, ReadOptions, Unreadable};
 use fyrd_core::time::Time;
 use fyrd_keys::replace::{Access, replace};
@@ -51,7 +51,7 @@ pub(super) fn prepare(
         return Ok(prepared);
     }
 
-    let create = if config.binding.is_some() {
+    let create = if config.is_default {
         files::make_directories
     } else {
         files::make_directory
@@ -88,17 +88,7 @@ pub(super) fn prepare(
     }
 
     prepared.directory = Ok(SnapshotDirectory::lock(path, &config.node, lock)?);
-    if let Some(binding) = &config.binding {
-        // The writer thread reports a disk that fails.
-        let _ = binding.record(path);
-    }
     Ok(prepared)
-}
-
-/// True if the disk cannot be written at the moment: it is full or read-only, as the root of a container may be.
-fn is_unwritable(error: &io::Error) -> bool {
-    use ErrorKind::*;
-    matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
 }
 
 /// True if the error from replacing a file shows that the file is a mount point.
@@ -148,7 +138,7 @@ fn convert(config: &SnapshotConfig, imported: &Imported, now: Time) -> Result<Pa
     }
     files::make_directory(&staging)?;
 
-    let owner = Owner {
+    let owner = SnapshotNode {
         node: config.node.clone(),
         identity: UNKNOWN_IDENTITY,
     };

@@ -2,7 +2,7 @@
 //!
 //! [`open`] locks and reads the snapshot before the node is created. It returns the [`PersistedState`] from which the
 //! node starts, and the [`Recorder`] for later changes. The driver owns the recorder, which never blocks. A
-//! writer thread saves the records in batches, first to the store and then to the log, and the recorder
+//! writer thread saves the records in batches, to the store and to the log, and the recorder
 //! reports which of them are on disk ([`Recorder::next_status`]). If the disk fails, recording stops, but the node
 //! stays in the cluster.
 //!
@@ -17,34 +17,21 @@
 //! | image | all entries of one copy, read into memory |
 //! | run | one execution of an event handler that is queued or in progress |
 
-mod backlog;
-mod batch;
-mod codec;
-mod cursor;
 mod directory;
 mod disk;
 mod drain;
-mod early_events;
 mod error;
 mod files;
-mod image;
+mod format;
 mod import;
-mod install;
-mod leave;
-mod log;
-mod mailbox;
 mod names;
 #[cfg(target_os = "linux")]
 mod owner;
-mod placement;
-mod recorder;
-mod relocation;
+pub mod placement;
+mod reserve;
 mod restore;
-mod runs;
 pub mod serf_text;
-mod sled_threads;
-mod store;
-mod worker;
+mod writer;
 
 use std::fs::{self, File};
 use std::num::NonZeroU64;
@@ -52,25 +39,28 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use fyrd_core::node::memory::PersistedState;
+use fyrd_core::node::memory::{MemberRecord, PersistedState};
 use fyrd_core::time::Time;
 use fyrd_core::wire::InstallId;
 
 use crate::panics::supervise_thread;
 use error::StorageError;
+use format::{image, log, store};
+use writer::worker;
 
-pub use backlog::Edit;
 pub use directory::{MAX_STORES_SET_ASIDE, is_locked};
 pub use drain::{Drain, store_drain, stored_drain};
-pub use error::{Found, OpenError};
-pub use files::nearest_existing;
-pub use leave::{LeaveCause, Rejoin, SeedsHash};
-pub use mailbox::Backlog;
-pub use placement::{Binding, DefaultSnapshots};
-pub use recorder::{Recorder, State, Status, Watch};
-pub use relocation::{is_vacant, relocate};
-pub use restore::{PendingSnapshot, Preview, Restored, forget_former_names, mark_bypassed};
-pub use runs::{HandlerId, HandlerIdentity, Payload, Process, Run, RunId, Stage, StoredOrigin};
+pub use error::{OpenError, PathContents};
+pub use files::{nearest_existing, resolved};
+pub use format::leave::{LeaveCause, Rejoin, SeedsHash};
+pub use format::results::{EventResult, Outcome, RunResult};
+pub use format::runs::{HandlerId, HandlerIdentity, Payload, Process, Run, RunId, Stage, StoredOrigin};
+pub(crate) use names::KNOWN_HOSTS_FILE;
+pub use placement::is_vacant;
+pub use restore::{PendingSnapshot, Preview, Restored, forget_former_names};
+pub use writer::backlog::Edit;
+pub use writer::mailbox::Backlog;
+pub use writer::recorder::{Recorder, State, Status, Watch};
 
 /// The schema of the store that this version writes.
 pub const SCHEMA: u32 = 1;
@@ -86,8 +76,8 @@ pub struct SnapshotConfig {
     /// Whether the node rejoins its members after a graceful leave. If it does not, they stay in the snapshot, marked
     /// with the leave, until the node sees another member.
     pub rejoin: Rejoin,
-    /// Where the agent gossips, if this is a [default snapshot](DefaultSnapshots).
-    pub binding: Option<Binding>,
+    /// True for a [default snapshot](placement), whose parent directories are created too.
+    pub is_default: bool,
 }
 
 impl SnapshotConfig {
@@ -97,7 +87,7 @@ impl SnapshotConfig {
             path: path.to_owned(),
             node: node.to_owned(),
             rejoin: Rejoin::Never,
-            binding: None,
+            is_default: false,
         }
     }
 }
@@ -201,6 +191,12 @@ pub fn node_name(path: &Path) -> Option<String> {
     Some(log::read(path).ok()?.image?.owner.node)
 }
 
+/// The members in the log of a snapshot, which an agent may be using.
+pub(crate) fn members(path: &Path) -> Vec<MemberRecord> {
+    let image = log::read(path).ok().and_then(|log| log.image);
+    image.map_or_default(|image| image.persisted_state(worker::now()).0.members)
+}
+
 /// Reads a snapshot without writing to it. No process may have the snapshot open. If its log is damaged or missing, a
 /// copy of the store is read.
 ///
@@ -220,11 +216,11 @@ pub fn read_with_queued_runs(path: &Path) -> Result<(Contents, usize), OpenError
         found,
     };
     if !fs::metadata(path).map_err(OpenError::io("open", path))?.is_dir() {
-        return Err(no_snapshot(Found::File));
+        return Err(no_snapshot(PathContents::File));
     }
     let mut files = fs::read_dir(path).map_err(OpenError::io("open", path))?;
     if files.next().is_none() {
-        return Err(no_snapshot(Found::Empty));
+        return Err(no_snapshot(PathContents::Empty));
     }
 
     let _lock = directory::lock_to_read(path)?;
@@ -248,7 +244,7 @@ pub fn read_with_queued_runs(path: &Path) -> Result<(Contents, usize), OpenError
             };
             Ok((contents, queued))
         }
-        Err(StorageError::Empty) if !log.exists => Err(no_snapshot(Found::NothingYet)),
+        Err(StorageError::Empty) if !log.exists => Err(no_snapshot(PathContents::NothingYet)),
         Err(error) => Err(OpenError::storage(path, error)),
     }
 }

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use super::drain::DRAIN_FILE;
 use super::files::file_names;
-use super::log;
+use super::format::log;
+use fyrd_keys::HostKeyFile;
 use fyrd_keys::replace::{is_temporary, retry_while_held};
 use fyrd_keys::stored::StoredKeyring;
 
@@ -17,7 +18,10 @@ pub(super) const FIRST_STORE: &str = "gen-000001";
 pub(super) const SET_ASIDE_PREFIX: &str = "unreadable-";
 
 // These names begin with a dot, because older releases refuse a new snapshot directory with unknown files.
-pub(super) const BINDING_FILE: &str = ".binding";
+pub(super) const CARD_FILE: &str = ".binding";
+pub(super) const RESERVE_FILE: &str = ".reserve";
+pub(crate) const KNOWN_HOSTS_FILE: &str = ".known-hosts";
+/// What Fyrd 0.2.0 leaves instead of a note on the card.
 pub(super) const BYPASSED_FILE: &str = ".bypassed";
 pub(super) const FORMER_NAME_PREFIX: &str = ".former-";
 
@@ -117,8 +121,9 @@ fn is_auxiliary_file(name: &str) -> bool {
         log::LEGACY_FILE_NAME,
         CURRENT_FILE,
         DRAIN_FILE,
-        BINDING_FILE,
+        CARD_FILE,
         BYPASSED_FILE,
+        KNOWN_HOSTS_FILE,
     ]
     .into_iter();
 
@@ -127,10 +132,13 @@ fn is_auxiliary_file(name: &str) -> bool {
         OWNER_FILE,
         DRAIN_FILE,
         NEW_CURRENT_FILE,
-        BINDING_FILE,
+        RESERVE_FILE,
+        CARD_FILE,
         BYPASSED_FILE,
+        KNOWN_HOSTS_FILE,
     ]
     .contains(&name)
+        || HostKeyFile::is_snapshot_entry(name)
         || replaced.any(is_temporary_of)
         || StoredKeyring::file_names().any(|file| file == name || is_temporary_of(&file))
 }
@@ -158,6 +166,9 @@ mod tests {
             ".keyring-1",
             ".binding",
             ".bypassed",
+            ".reserve",
+            ".known-hosts",
+            ".host-key-78b465da",
             ".former-0123456789abcdef",
             ".keyring-slots-2",
             "..keyring-2-a0Xy3z",

@@ -16,6 +16,7 @@ use std::time::Duration;
 use super::error::os_error_message;
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::MAX_MEMBERS;
+use fyrd_core::escape::escaped;
 use fyrd_core::node::memory::{Marks, MemberRecord, PersistedState};
 use fyrd_core::serf::lamport::MAX_LTIME;
 use fyrd_core::serf::{MemberStatus, Tags, tags};
@@ -82,7 +83,7 @@ impl Warnings {
         let cut = if shown.len() < line.len() { "..." } else { "" };
         self.texts.push(format!(
             "{what}: {}{cut}",
-            String::from_utf8_lossy(shown).escape_debug()
+            escaped(&String::from_utf8_lossy(shown))
         ));
     }
 }

@@ -240,6 +240,31 @@ fn a_store_that_is_older_than_its_log_is_rebuilt() {
     block_on(finish(recorder));
 }
 
+/// A flush syncs the log first.
+#[test]
+fn a_power_cut_between_the_two_syncs_is_no_damage() {
+    let (directory, path) = temp_snapshot_path();
+    let current = path.join(STORE_DIR);
+    let before = directory.path().join("before");
+    block_on(async {
+        let (_, mut recorder) = open(&path);
+        commit_and_flush(&mut recorder, marks(10)).await;
+        copy(&current, &before);
+        recorder.note(Record::Event(event(12, 0, 10)));
+        commit_and_flush(&mut recorder, marks(20)).await;
+        finish(recorder).await;
+    });
+
+    fs::remove_dir_all(&current).unwrap();
+    copy(&before, &current);
+
+    let (loaded, recorder) = open(&path);
+    assert_eq!((loaded.memory.marks, loaded.memory.events.len()), (marks(20), 1));
+    assert_eq!(loaded.warnings, [""; 0]);
+    assert_eq!(loaded.set_aside, None);
+    block_on(finish(recorder));
+}
+
 #[test]
 fn the_log_of_another_snapshot_does_not_displace_the_store() {
     let [(_directory, path), (_other_directory, other)] = [1, 5].map(|flushes| {

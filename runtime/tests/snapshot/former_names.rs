@@ -67,7 +67,8 @@ fn a_run_without_the_snapshot_expires_all_names() {
     let (_directory, path) = temp_snapshot_path();
     first_run(&path);
     run_as(&path, "b", &[]);
-    snapshot::mark_bypassed(&path).unwrap();
+    let agent = snapshot::placement::AgentIdentity::new("b", ([127, 0, 0, 1], 7946).into(), "");
+    snapshot::placement::leave_note(&path, &agent, snapshot::placement::Note::None).unwrap();
 
     let loaded = run_as(&path, "a", &[]);
     assert!(loaded.memory.members.is_empty() && loaded.former_names.is_empty());

@@ -88,6 +88,7 @@ fn member(name: &str, status_ltime: u64) -> MemberRecord {
 
 fn event(ltime: u64, place: u32, bytes: usize) -> SeenEvent {
     SeenEvent {
+        early_id: fyrd_core::serf::EventId(u32::from(ltime.is_multiple_of(2))),
         ltime,
         place,
         name: format!("deploy-{ltime}").into(),
@@ -125,7 +126,7 @@ fn commit(recorder: &mut Recorder, marks: Marks, left: bool) -> u64 {
         number,
         marks,
         left,
-        hurry: false,
+        ..Commit::default()
     });
     number
 }
@@ -136,8 +137,8 @@ async fn commit_and_flush(recorder: &mut Recorder, marks: Marks) {
     recorder.commit(Commit {
         number,
         marks,
-        left: false,
         hurry: true,
+        ..Commit::default()
     });
 
     let stored = async { while recorder.next_status().await != StoreStatus::Stored(number) {} };
@@ -158,6 +159,7 @@ fn temp_snapshot_path() -> (tempfile::TempDir, PathBuf) {
 
 fn early_event(number: u64, payload_len: usize) -> EarlyEvent {
     EarlyEvent {
+        id: fyrd_core::serf::EventId(7),
         number,
         name: "deploy".to_owned(),
         payload: vec![7; payload_len],
@@ -215,7 +217,7 @@ fn a_restart_restores_the_recorded_state() {
             events: vec![event(5, 0, 0), event(5, 1, 100)],
             queries: vec![(9, 2)],
             early_events: vec![early_event(1, 10)],
-            install: None,
+            ..PersistedState::default()
         };
         assert_eq!(loaded.warnings, [] as [&str; 0]);
         assert_eq!(sorted(loaded.memory), expected);

@@ -1,5 +1,5 @@
 //! An operator turns encryption on in the world of a seed, one host at a time and under load
-//! (docs/keys.md#encrypt-an-existing-cluster).
+//! (docs/encryption.md#encrypt-an-existing-cluster).
 
 use std::time::Duration;
 

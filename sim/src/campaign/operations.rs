@@ -343,6 +343,7 @@ fn describe(entry: &Entry) -> String {
         Step::Renamed => "has a new name".to_owned(),
         Step::Moved(cluster) => format!("has the key of cluster {cluster}"),
         Step::SnapshotConverted(kind) => format!("has a snapshot of {kind:?}"),
+        Step::JoinForgotten => "has no members in its snapshot".to_owned(),
         Step::JoinCommand => "is told to join".to_owned(),
         Step::EventCommand { name, .. } => format!("sends '{name}'"),
         Step::Delivered { name, .. } => format!("handles '{name}'"),

@@ -38,7 +38,7 @@ pub(super) const KEYS: [[&str; 2]; 3] = [
 ];
 
 /// Adds a feature to a plan, if the plan allows it.
-type Feature = fn(&mut Plan, &mut Xoshiro256PlusPlus);
+type Feature = fn(&mut WorldPlan, &mut Xoshiro256PlusPlus);
 
 /// The features, each with the share of worlds that draw it. A feature sees the choices of those before it.
 /// Its position selects its random numbers, so add new ones at the end.
@@ -222,8 +222,8 @@ pub struct SitePlan {
 /// The plan of a world, which follows from its seed.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Plan {
-    /// True for the plain set-up (see [`Plan::draw`]). Its hosts have no seeds, and store their keyrings in their
+pub struct WorldPlan {
+    /// True for the plain set-up (see [`WorldPlan::draw`]). Its hosts have no seeds, and store their keyrings in their
     /// snapshots.
     pub is_plain: bool,
     /// The number of hosts at the start.
@@ -269,7 +269,7 @@ pub struct Plan {
     pub trouble_for: Duration,
 }
 
-impl Plan {
+impl WorldPlan {
     /// Draws the plan of a world. A third of the plans have the plain set-up: the `wan` profile, a key and a snapshot,
     /// and nothing else.
     pub fn draw(rng: &mut Xoshiro256PlusPlus) -> Self {
@@ -313,7 +313,7 @@ impl Plan {
             fallback: None,
             has_iface: false,
         };
-        let mut plan = Plan {
+        let mut plan = WorldPlan {
             is_plain,
             nodes,
             hosts: vec![server; nodes * 4 / 3],
@@ -359,7 +359,7 @@ impl Plan {
 }
 
 /// Summarises the plan for the report of a failed run.
-impl std::fmt::Display for Plan {
+impl std::fmt::Display for WorldPlan {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let nodes = self.nodes;
         let profile = self.profile;
@@ -420,7 +420,7 @@ impl std::fmt::Display for Plan {
 }
 
 /// Adds gateways and hosts behind NAT. Half of those hosts name a gateway with `-via`.
-fn draw_nat(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+fn draw_nat(plan: &mut WorldPlan, rng: &mut Xoshiro256PlusPlus) {
     let mut numbers: Vec<usize> = (0..plan.nodes).collect();
     numbers.shuffle(rng);
     let gateways = &numbers[..rng.random_range(GATEWAYS).min(plan.nodes / 2)];
@@ -439,14 +439,14 @@ fn draw_nat(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     plan.draw_faults(rng, &troubles);
 }
 
-fn draw_events(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+fn draw_events(plan: &mut WorldPlan, rng: &mut Xoshiro256PlusPlus) {
     plan.has_boot_scripts = rng.random_bool(0.7);
     // A full event buffer makes each push/pull expensive, so only small clusters get one.
     plan.has_history = plan.nodes <= 6 && rng.random_bool(0.4);
     plan.draw_faults(rng, &[Trouble::EventBursts]);
 }
 
-fn draw_serf_members(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+fn draw_serf_members(plan: &mut WorldPlan, rng: &mut Xoshiro256PlusPlus) {
     let share = rng.random_range(0.1..0.8);
     for host in &mut plan.hosts {
         if host.role == Role::Server && rng.random_bool(share) {
@@ -456,7 +456,7 @@ fn draw_serf_members(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
 }
 
 /// Spreads the hosts over sites of uneven size, some with one host or none. A few hosts lack the site tag.
-fn draw_sites(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+fn draw_sites(plan: &mut WorldPlan, rng: &mut Xoshiro256PlusPlus) {
     let count = rng.random_range(SITES);
     let site = |_| SitePlan {
         position: Duration::from_millis(rng.random_range(0..120)),
@@ -480,7 +480,7 @@ fn draw_sites(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
 
 /// Gives hosts site-internal addresses. Half of the sites lack hairpinning. A gateway in such a site keeps only its
 /// public address, because its neighbours must reach the ports of its guests.
-fn draw_inside_addresses(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+fn draw_inside_addresses(plan: &mut WorldPlan, rng: &mut Xoshiro256PlusPlus) {
     for site in &mut plan.sites {
         site.hairpin = rng.random();
     }
@@ -490,7 +490,7 @@ fn draw_inside_addresses(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     }
 }
 
-fn draw_theft(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+fn draw_theft(plan: &mut WorldPlan, rng: &mut Xoshiro256PlusPlus) {
     let [stealth, sabotage, rotations] =
         [Tactic::Stealth, Tactic::Sabotage, Tactic::Rotations].map(Theft::Active);
     let thefts = [Theft::TwoOperators, stealth, stealth, sabotage, rotations];
@@ -498,20 +498,20 @@ fn draw_theft(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     plan.theft = if plan.keys.is_some() { theft } else { None };
 }
 
-fn draw_port_forwarding(plan: &mut Plan, _: &mut Xoshiro256PlusPlus) {
+fn draw_port_forwarding(plan: &mut WorldPlan, _: &mut Xoshiro256PlusPlus) {
     for host in plan.hosts.iter_mut().skip(1).step_by(3) {
         host.forwarded = matches!(host.role, Role::Server | Role::Serf);
         plan.translated |= host.forwarded;
     }
 }
 
-fn draw_blocked_udp(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+fn draw_blocked_udp(plan: &mut WorldPlan, rng: &mut Xoshiro256PlusPlus) {
     for host in plan.hosts.iter_mut().filter(|host| host.is_guest()) {
         host.blocks_udp = rng.random();
     }
 }
 
-fn draw_changing_networks(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+fn draw_changing_networks(plan: &mut WorldPlan, rng: &mut Xoshiro256PlusPlus) {
     plan.changes_networks = true;
     plan.draw_faults(rng, &[Trouble::Renumbering, Trouble::Travel]);
     if plan.hosts.iter().any(|host| host.role == Role::Gateway) {
@@ -523,7 +523,7 @@ fn draw_changing_networks(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
 }
 
 /// Adds secondary addresses (second network, floating, IPv6 or bridge) to servers with no other special network.
-fn draw_fallbacks(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
+fn draw_fallbacks(plan: &mut WorldPlan, rng: &mut Xoshiro256PlusPlus) {
     let kinds = [
         Fallback::Floating,
         Fallback::SecondNetwork,

@@ -256,7 +256,9 @@ impl Checker for KeepsAddress {
                 view.active_hosts()
                     .all(|id| is_at(find(list, view.name(id)), view.world.node(id).address()))
             };
-            self.is_settled = all_work && view.active_hosts().all(lists_all);
+            // The only running host has no member that could test a new address.
+            let has_peers = view.active_hosts().count() > 1;
+            self.is_settled = all_work && has_peers && view.active_hosts().all(lists_all);
         }
     }
 

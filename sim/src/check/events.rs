@@ -24,7 +24,7 @@ const MISDATED: &str = "missed: a wrong clock moved the cluster time just after 
 /// An event exists once its command is accepted. A node may get an event again after a restart if it has no store, or if
 /// it had not stored the event.
 ///
-/// A host is owed the events that were sent after it joined. That includes those sent while it was down, if its snapshot
+/// A host is owed the events that were accepted after it joined. That includes those sent while it was down, if its snapshot
 /// led it back to the cluster. A host that has the event only in its snapshot has to pass it on, unless a host may
 /// have started with a key that its snapshot never had.
 #[derive(Debug, Default)]
@@ -150,8 +150,9 @@ impl ExactlyOnce {
                 let sender = view.name(self.events[**number].sender);
                 origin.sender.as_deref().is_none_or(|name| name == sender)
             };
-            // A delivery without a sender stands for any of the equal events.
-            let candidates = equal.into_iter().flatten().filter(is_from_sender);
+            // A delivery without a sender stands for any of the equal events. A sender that has lost its disk's last writes
+            // can send an event again, and is owed only that copy.
+            let candidates = equal.into_iter().flatten().rev().filter(is_from_sender);
             let Some(&number) = candidates.min_by_key(|number| receiver.delivered.contains_key(number))
             else {
                 report.push(format!(
@@ -160,8 +161,20 @@ impl ExactlyOnce {
                 ));
                 continue;
             };
-            if !host.has_forgotten(index) && receiver.delivered.insert(number, index).is_some() {
-                report.push(format!("{} heard of event '{name}' ({ltime}) twice", host.name()));
+            if host.has_forgotten(index) {
+                continue;
+            }
+            let Some(earlier) = receiver.delivered.insert(number, index) else {
+                continue;
+            };
+            let had_sender =
+                matches!(&*host.events[earlier].1, Event::User { origin, .. } if origin.sender.is_some());
+            let mut equal = equal.into_iter().flatten();
+            match equal.find(|other| !receiver.delivered.contains_key(other)) {
+                Some(&other) if !had_sender => {
+                    receiver.delivered.insert(other, earlier);
+                }
+                _ => report.push(format!("{} heard of event '{name}' ({ltime}) twice", host.name())),
             }
         }
         receiver.events_read = host.events.len();
@@ -179,7 +192,7 @@ impl ExactlyOnce {
         let has_jump = world.hosts().any(|id| !world.host(id).clock_ahead.is_zero());
         let event = &self.events[number];
         let joined = self.hosts[&id].joined;
-        has_jump && event.sender != id && joined.is_some_and(|at| event.at < at + SETTLING_TIME)
+        has_jump && event.sender != id && joined.is_some_and(|at| event.commanded_at < at + SETTLING_TIME)
     }
 
     /// The documented reason why a host may miss an event.
@@ -197,8 +210,15 @@ impl ExactlyOnce {
         let is_delivered = |number: &usize| self.hosts[&id].delivered.contains_key(number);
 
         let is_own = event.sender == id && event.at >= view.host_state(id).born;
+        // A sender that has lost its disk's last writes sends a waiting event again, perhaps with the same Lamport time.
+        let is_delivered_copy = |other: &usize| {
+            let copy = &self.events[*other];
+            copy.sender == event.sender && copy.commanded_at == event.commanded_at && is_delivered(other)
+        };
 
-        if !is_own && !view.active_hosts().any(|id| offers(&self.hosts[&id])) {
+        if self.numbers[&event.key].iter().any(is_delivered_copy) {
+            Some("merged: the host has another sending of the same command")
+        } else if !is_own && !view.active_hosts().any(|id| offers(&self.hosts[&id])) {
             Some("missed: no running host offers it")
         } else if has_serf && self.numbers[&event.key].iter().any(is_delivered) {
             Some("merged: Serf cannot tell equal events apart")
@@ -232,7 +252,8 @@ impl Checker for ExactlyOnce {
             for (number, event) in self.events.iter().enumerate() {
                 let is_delivered = delivered.next_if_eq(&&number).is_some();
                 let is_own = event.sender == id && event.at >= view.host_state(id).born;
-                if (joined >= event.at && !is_own) || self.excused.contains(&(number, id, MISDATED)) {
+                if (joined >= event.commanded_at && !is_own) || self.excused.contains(&(number, id, MISDATED))
+                {
                     continue;
                 }
                 if !is_delivered {

@@ -128,9 +128,8 @@ impl InOrder {
         late: &Delivery,
         overtaker: &Delivery,
     ) -> Option<&'static str> {
-        let host = view.world.host(id);
-        let timeout = host.config.profile.gap_timeout(1);
         let is_gap_hidden = self.is_gap_hidden(id, view.host_state(id).born, late.ltime);
+        let timeout = view.world.host(id).config.profile.gap_timeout(1);
         let has_waited = self.hosts[&id].deliveries.iter().any(|delivery| {
             let shows_gap = !is_gap_hidden || delivery.origin.sender == late.origin.sender;
             delivery.ltime > late.ltime && shows_gap && delivery.held_for >= timeout
@@ -143,6 +142,8 @@ impl InOrder {
             .any(|origin| origin.sent <= overtaker.at)
         {
             Some("late: no longer among the last 512")
+        } else if first_join(view, id).is_some_and(|joined| late.origin.sent < joined) {
+            Some("late: sent during the host's first join")
         } else if is_gap_hidden {
             self.reason_for_broken_chain(view, late, overtaker)
         } else {
@@ -300,12 +301,16 @@ impl Checker for InOrder {
                 }
             }
             if is_checked && let Some(own) = self.own_overtaker(view, id, &delivery) {
-                report.push(format!(
-                    "{} got event '{name}' ({}) after its own waiting event ({})",
-                    host.name(),
-                    delivery.ltime,
-                    own.ltime
-                ));
+                if let Some(reason) = self.exemption(view, id, &delivery, own) {
+                    view.count_exemption(reason);
+                } else {
+                    report.push(format!(
+                        "{} got event '{name}' ({}) after its own waiting event ({})",
+                        host.name(),
+                        delivery.ltime,
+                        own.ltime
+                    ));
+                }
             }
             self.hosts.entry(id).or_default().deliveries.push(delivery);
         }
@@ -328,6 +333,19 @@ impl Checker for InOrder {
             receiver.late_count = host.node().map_or(0, |node| node.late_events());
         }
     }
+}
+
+/// When the host first listed another member. It waits for no event below the clock of that peer.
+fn first_join(view: &WorldView<'_>, id: HostId) -> Option<Time> {
+    let host = view.world.host(id);
+    let names_peer = |event: &Event| match event {
+        Event::Member { members, .. } => members.iter().any(|member| *member.name != *host.name()),
+        _ => false,
+    };
+    host.events
+        .iter()
+        .find(|(_, event)| names_peer(event))
+        .map(|(at, _)| *at)
 }
 
 fn holds_events(node: &Node) -> bool {

@@ -164,12 +164,7 @@ fn required_responders(view: &WorldView<'_>, asker: HostId, start: Time) -> BTre
     let is_fyrd = |id: HostId| !view.world.host(id).config.profile.behaves_as_serf();
     let is_old = |at: Time| start.since(at) > view.world.config.profile.probe_timeout;
     let members = view.active_hosts().filter(|&id| is_fyrd(asker) && is_fyrd(id));
-    let listed = view
-        .world
-        .host(asker)
-        .node()
-        .map(Node::members)
-        .unwrap_or_default();
+    let listed = view.world.host(asker).node().map_or_default(Node::members);
     let has_moved = |id: HostId| {
         let is_lost = |member: &Member| !view.world.net.listens_at(id, member.addr.ip());
         is_direct(view, id) && find(&listed, view.name(id)).is_some_and(is_lost)

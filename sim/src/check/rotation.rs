@@ -117,7 +117,7 @@ impl Checker for QuietRotation {
         let hosts = || view.world.hosts().map(|id| view.world.host(id));
         let fingerprints = |ring: &Keyring| ring.keys().map(|key| key.fingerprint()).collect();
         let rings: Vec<Vec<Fingerprint>> = hosts()
-            .map(|host| host.keyring().map(fingerprints).unwrap_or_default())
+            .map(|host| host.keyring().map_or_default(fingerprints))
             .collect();
         let unreadable: Vec<u64> = hosts().map(|host| host.counters().unreadable).collect();
 

@@ -60,9 +60,13 @@ impl World {
         }
         #[cfg(feature = "campaign")]
         {
-            // Without members, nothing in Serf's snapshot shows that the host has joined.
-            if kind == OldSnapshot::Serf && host.store.persisted_state().members.is_empty() {
-                self.net.note_step(id, Step::NewDisk);
+            // Without members, nothing in the snapshot of an old version shows that the host has joined.
+            if host.store.persisted_state().members.is_empty() {
+                let step = match kind {
+                    OldSnapshot::Serf => Step::NewDisk,
+                    OldSnapshot::Fyrd020 => Step::JoinForgotten,
+                };
+                self.net.note_step(id, step);
             }
             self.net.note_step(id, Step::SnapshotConverted(kind));
         }

@@ -27,6 +27,26 @@ impl Host {
         Some(result)
     }
 
+    /// Notes that the request of an exchange has reached the peer's operating system. Returns true if the exchange ends
+    /// with that.
+    pub(crate) fn note_connected(&mut self, net: &Net, life: u32, id: ExchangeId) -> bool {
+        let Some(exchange) = self.transport.note_connected(life, id) else {
+            return false;
+        };
+        // The handshake has taken two of the three one-way trips.
+        let one_way = net.now.since(exchange.dialled_at) / 3;
+        self.call(net, |endpoint, now| {
+            endpoint.handle_link(
+                now,
+                LinkEvent::Connected {
+                    id,
+                    at: now - one_way,
+                },
+            );
+        });
+        !exchange.expects_reply
+    }
+
     /// Tells the node of the host's addresses, if it follows them.
     pub(crate) fn report_addresses(&mut self, net: &mut Net) {
         if self.follows_addresses && self.power == Power::Up {
@@ -119,8 +139,9 @@ impl Host {
             Output::WriteTunnel { id, bytes } => transport.write_tunnel(net, id, bytes, plain),
             Output::CloseTunnel(id) => transport.close_tunnel(net, id),
             Output::FindRoute(_) => self.pass_addresses(net),
+            // A former gateway keeps relaying until the members have learned the host's new address.
             Output::Rejected {
-                reason: Rejection::PartlyMalformed(_),
+                reason: Rejection::PartlyMalformed(_) | Rejection::NotFromGateway,
                 ..
             } => {}
             Output::Rejected { .. } => transport.counters.unreadable += 1,

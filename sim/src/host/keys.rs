@@ -16,7 +16,7 @@ use crate::net::Net;
 use crate::{Disk, HostId, World};
 use fyrd_core::rotation::{Cause, Change, Command, Input, Job, Output, Plan, Progress, RotationId};
 use fyrd_core::serf::KeyReport;
-use fyrd_core::serf::keyring::KeyBytes;
+use fyrd_core::serf::keyring::{KeyBytes, Storage};
 use fyrd_core::time::Time;
 
 /// How long each stage of a rotation waits for missing members, as with `fyrd keys rotate`.
@@ -175,6 +175,7 @@ impl Host {
                 self.keys.saving = Some((*ring, end));
                 net.event_queue.set(end, QueuedEvent::KeyringSaved(self.id));
             }
+            Output::CheckStorage => self.report_storage(net),
             Output::Changed { id, result } => self.keys.by_hand[id as usize].1 = Some(result),
             Output::Job { id, job } => {
                 let result = self.do_job(net, job).map(|bytes| KeyBytes(bytes.into()));
@@ -193,7 +194,7 @@ impl Host {
                     Progress::Switched => Some(Command::Store(std::mem::take(&mut run.notes))),
                     _ => None,
                 };
-                run.has_ended = matches!(progress, Progress::Done { .. } | Progress::Stopped(_));
+                run.has_ended = progress.is_final();
                 run.progress.push((net.now, progress));
                 if let Some(command) = command {
                     self.handle_key_input(net, Input::Command { id, command });
@@ -221,6 +222,7 @@ impl Host {
             Input::Saved(Err("no space left on device".to_owned()))
         };
 
+        self.report_storage(net);
         self.handle_key_input(net, result);
         self.drain_outputs(net);
         #[cfg(feature = "campaign")]
@@ -235,6 +237,15 @@ impl Host {
         if self.keys.saving.is_some() {
             net.event_queue.set(net.now, QueuedEvent::KeyringSaved(self.id));
         }
+    }
+
+    fn report_storage(&mut self, net: &Net) {
+        let storage = if self.can_save() {
+            Storage::Durable
+        } else {
+            Storage::Failing
+        };
+        self.handle_key_input(net, Input::Storage(storage));
     }
 
     fn can_save(&self) -> bool {

@@ -23,7 +23,10 @@ pub(crate) type Key = (u64, String, Vec<u8>);
 pub(crate) struct Sent {
     pub key: Key,
     pub sender: HostId,
+    /// When the event got its Lamport time.
     pub at: Time,
+    /// When the command was given, which may have been in an earlier run.
+    pub commanded_at: Time,
     /// True if the event has waited for the join, and nothing has forced its sender to handle it before those it missed.
     pub must_follow_missed_events: bool,
 }
@@ -45,6 +48,8 @@ struct Unsent {
     command: Option<CommandId>,
     /// The time of the command on the host's clock, or of the start that has restored the event.
     accepted: Time,
+    /// The time of the command on the world's clock.
+    commanded_at: Time,
     name: String,
     payload: Vec<u8>,
     /// True if the sender's listeners have had the event.
@@ -85,11 +90,12 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    pub(crate) fn note_command(&mut self, now: Time, id: CommandId, command: &Command) {
+    pub(crate) fn note_command(&mut self, net: &Net, now: Time, id: CommandId, command: &Command) {
         self.is_stopping |= matches!(command, Command::Leave);
         if let Command::UserEvent { name, payload, .. } = command {
             self.unsent.push_back(Unsent {
                 command: Some(id),
+                commanded_at: net.now,
                 accepted: now,
                 name: name.clone(),
                 payload: payload.clone(),
@@ -123,6 +129,14 @@ impl Log {
         self.events.len() + self.anomalies.len() + self.starts.len() + self.unstamped_deliveries.len()
     }
 
+    /// The time of the command for a restored event. If it did not wait at the crash, it is sent for the second time.
+    fn commanded_at(&self, waited: Option<&Unsent>, event: &EarlyEvent) -> Time {
+        let is_equal = |sent: &&Sent| sent.key.1 == event.name && sent.key.2 == event.payload;
+        let sent_before = || self.events.iter().find(is_equal).map(|sent| sent.commanded_at);
+        let commanded_at = waited.map(|waited| waited.commanded_at).or_else(sent_before);
+        commanded_at.unwrap_or(Time::ZERO)
+    }
+
     /// Compares the events that waited at the last crash with those in the snapshot, and continues with the latter.
     fn restore(&mut self, now: Time, restored: &[EarlyEvent]) {
         let mut waited = std::mem::take(&mut self.unsent);
@@ -133,7 +147,8 @@ impl Log {
                 .iter()
                 .position(|known| is_equal(known) && known.is_stored)
                 .or_else(|| waited.iter().position(is_equal));
-            if place.and_then(|place| waited.remove(place)).is_none() {
+            let known = place.and_then(|place| waited.remove(place));
+            if known.is_none() {
                 self.anomalies.push(if self.was_disk_behind {
                     Anomaly::Excused("sent again: the sender crashed before its disk had caught up")
                 } else {
@@ -142,6 +157,7 @@ impl Log {
             }
             self.unsent.push_back(Unsent {
                 command: None,
+                commanded_at: self.commanded_at(known.as_ref(), event),
                 accepted: now,
                 name: event.name.clone(),
                 payload: event.payload.clone(),
@@ -283,6 +299,7 @@ impl Host {
                 key: (ltime, event.name, event.payload),
                 sender: self.id,
                 at: net.now,
+                commanded_at: event.commanded_at,
                 must_follow_missed_events: waits_for_gaps && event.accepted < now && !event.is_handled,
             });
         }

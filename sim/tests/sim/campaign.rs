@@ -12,6 +12,7 @@
 //! FYRD_SEEDS=10000 cargo test --release --test sim -- --ignored --nocapture fresh_seeds
 //! ```
 
+mod key_steps;
 mod operations;
 mod regressions;
 
@@ -22,14 +23,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use fyrd_sim::Fallback;
-use fyrd_sim::campaign::{self, HostPlan, Outcome, Plan, Role, Theft, Trouble};
+use fyrd_sim::campaign::{self, HostPlan, Outcome, Role, Theft, Trouble, WorldPlan};
 use fyrd_sim::thief::Tactic;
 
 use crate::support::chosen_seeds;
 
 pub(crate) const FIXED_SEEDS: Range<u64> = 0..200;
 
-type HasFeature = fn(&Plan) -> bool;
+type HasFeature = fn(&WorldPlan) -> bool;
 
 /// What the fixed seeds have to cover.
 const FEATURES: &[(&str, HasFeature)] = &[
@@ -138,6 +139,7 @@ const CEILINGS: &[(&str, u64)] = &[
     ("late: a successor was restored without its predecessor", 12),
     ("late: after the timeout", 35),
     ("late: no longer among the last 512", 65),
+    ("late: sent during the host's first join", 10),
     ("late: the sender lost its clock and reused Lamport times", 40),
     ("late: the sender restarted without the event", 10),
     ("late: through a Serf member", 30),
@@ -147,6 +149,7 @@ const CEILINGS: &[(&str, u64)] = &[
         50,
     ),
     ("merged: Serf cannot tell equal events apart", 500),
+    ("merged: the host has another sending of the same command", 10),
     (
         "missed: a wrong clock moved the cluster time just after the host's join",
         135,
@@ -159,7 +162,7 @@ const CEILINGS: &[(&str, u64)] = &[
     ("suspected: while waiting for the first port", 10),
 ];
 
-fn has(plan: &Plan, fits: impl Fn(&HostPlan) -> bool) -> bool {
+fn has(plan: &WorldPlan, fits: impl Fn(&HostPlan) -> bool) -> bool {
     plan.hosts[..plan.nodes].iter().any(fits)
 }
 
@@ -277,7 +280,7 @@ fn all_invariants_hold_for_200_fixed_seeds() {
     assert_no_checker_is_idle(&outcomes);
     assert_exemptions_are_rare(&outcomes);
 
-    let crash_over_bad_disks = |plan: &&Plan| {
+    let crash_over_bad_disks = |plan: &&WorldPlan| {
         let has = |trouble| plan.troubles.contains(&trouble);
         has(Trouble::Crashes)
             && (has(Trouble::SlowDisks) || has(Trouble::HungDisks) || has(Trouble::FullDisks))

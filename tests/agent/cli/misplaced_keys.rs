@@ -108,6 +108,14 @@ fn an_agent_without_a_key_refuses_a_key_setting_inside_a_value() {
         (Flags("-role|–encrypt=@"), "-role contains -encrypt"),
         (Flags("-tag|encrypt=@"), "-tag sets encrypt as a tag"),
         (
+            Flags("-tag=role=web -config-dir=/etc/fyrd"),
+            "-tag contains -config-dir",
+        ),
+        (
+            Variable("FYRD_TAG=role=web --config-file a.json"),
+            "FYRD_TAG contains -config-file",
+        ),
+        (
             Variable("FYRD_TAG=role=web -encrypt=@"),
             "FYRD_TAG contains -encrypt. Set each option in its own variable",
         ),
@@ -161,28 +169,19 @@ fn a_plaintext_agent_starts_with_values_that_only_resemble_a_key_setting() {
 }
 
 #[test]
-fn a_key_file_in_a_command_or_a_config_path_in_a_value_warns_only_without_a_key() {
+fn a_key_file_in_a_command_warns_only_without_a_key() {
     const IN_COMMAND: &str = "contains -keyring-file. It is passed to the command";
-    const IGNORED: &str = "That configuration is ignored, and so is any encryption key in it";
-    for (given, warning) in [
-        (Flags("-event-handler=user=true --keyring-file ring"), IN_COMMAND),
-        (
-            Flags("-template=/dev/null:out:true --keyring-file=ring"),
-            IN_COMMAND,
-        ),
-        (Flags("-retry-join=exec=true --keyring-file ring"), IN_COMMAND),
-        (
-            Variable(r#"FYRD_CHECKS={"name": "a", "command": "true --keyring-file ring"}"#),
-            IN_COMMAND,
-        ),
-        (Flags("-tag=role=web -config-dir=/etc/fyrd"), IGNORED),
-        (Variable("FYRD_TAG=role=web --config-file a.json"), IGNORED),
+    for given in [
+        Flags("-event-handler=user=true --keyring-file ring"),
+        Flags("-template=/dev/null:out:true --keyring-file=ring"),
+        Flags("-retry-join=exec=true --keyring-file ring"),
+        Variable(r#"FYRD_CHECKS={"name": "a", "command": "true --keyring-file ring"}"#),
     ] {
         for key in [None, Some(KEY_16)] {
             let (code, checked) = given.validate(key);
             assert_eq!(code, Some(0), "{given:?}: {checked}");
             for output in [given.agent(key).start().log(), checked] {
-                assert_eq!(output.contains(warning), key.is_none(), "{given:?}: {output}");
+                assert_eq!(output.contains(IN_COMMAND), key.is_none(), "{given:?}: {output}");
             }
         }
     }
@@ -195,6 +194,7 @@ fn an_agent_with_a_key_starts_and_warns_if_a_value_exposes_a_key() {
         (Variable("FYRD_TAG=role=webFYRD_ENCRYPT_KEY=@"), true),
         (File(r#"{"tags": {"encrypt_key": "@"}}"#), true),
         (Flags("-tag=role=web -keyring-file=ring"), false),
+        (Flags("-tag=role=web -config-file=a.json"), false),
         (Flags("-tag=pubkey=@"), false),
     ] {
         let (code, checked) = given.validate(Some(KEY_16));

@@ -41,7 +41,11 @@ fn a_json_log_has_exactly_one_object_per_line() {
         assert!(has_entry(&objects, component, message), "{message}: {objects:#?}");
     }
     for object in objects {
-        chrono::DateTime::parse_from_rfc3339(object["time"].as_str().unwrap()).unwrap();
+        object["time"]
+            .as_str()
+            .unwrap()
+            .parse::<jiff::Timestamp>()
+            .unwrap();
         assert!(
             ["info", "warn"].contains(&object["level"].as_str().unwrap()),
             "{object}"

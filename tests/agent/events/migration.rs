@@ -32,6 +32,11 @@ fn a_migration_with_one_host_off_loses_and_repeats_no_event() {
         }
         wait_all_alive(&[&a, &b, &off]);
         send(&off, "all-up");
+        // Otherwise the next event can have the same Lamport time, and Serf's snapshot counts it as seen.
+        for receiver in [&a, &b] {
+            receiver.cli(&["join", "-replay", &off.address()]).success();
+            assert_handles_in_any_order(receiver, &["all-up"]);
+        }
         stop_serf(&mut off);
 
         let mut events = vec!["all-up"];

@@ -8,6 +8,8 @@ mod partitions;
 mod queries;
 mod queries_with_loss;
 mod reinstalls;
+mod required_handlers;
+mod results;
 mod returning_hosts;
 mod slow_disk;
 mod slow_start;

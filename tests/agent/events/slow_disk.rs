@@ -1,5 +1,7 @@
 //! With a slow disk, an RPC client's `event` succeeds only once the event is stored or sent
-//! (docs/internals/storage.md#accepted-events).
+//! (docs/internals/storage.md#accepted-events). `info` does not wait for the disk.
+
+use fyrd_agent::rpc::client::Client;
 
 use crate::support::event_client::EventClient;
 use crate::support::tier::Tier;
@@ -91,6 +93,43 @@ fn concurrent_clients_share_their_flushes() {
     });
 
     assert!(flushes(&agent) - before < 10);
+}
+
+#[test]
+#[ignore = "tools"]
+fn stats_answers_before_the_clock_that_it_shows_is_stored() {
+    Tier::Tools.require();
+    // A flush ends before the agent would give up waiting for it.
+    let wrapper = STRACE_WRAPPER.replace("300ms", "30ms");
+    let agent = builder("a")
+        .launcher(&["sh", "-c", &wrapper].map(str::to_owned))
+        .start();
+    let mut client = EventClient::connect(&agent);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let address = format!("127.0.0.1:{}", agent.rpc_port());
+    let mut reader = runtime.block_on(Client::connect(&address, None)).unwrap();
+
+    let mut clocks = || {
+        let stats = runtime.block_on(reader.stats()).unwrap();
+        ["serf", "snapshot"].map(|group| stats[group]["event_time"].parse::<u64>().unwrap())
+    };
+
+    let mut overtakes_flush = || {
+        let [before, _] = clocks();
+        client.send_event("v1");
+        // The requests use two connections, so `stats` can also overtake the event itself.
+        let mut answers = std::iter::repeat_with(&mut clocks).take(1000);
+        let first = answers.find(|[current, _]| *current > before);
+        client.expect_success();
+        first.is_some_and(|[current, stored]| stored < current)
+    };
+    // Nothing waits for a disk that has fallen behind, so one success proves nothing.
+    until("`stats` overtakes three flushes in a row", || {
+        (0..3).all(|_| overtakes_flush())
+    });
 }
 
 fn builder(name: &str) -> AgentBuilder {

@@ -106,6 +106,33 @@ fn a_leave_that_is_still_being_coalesced_runs_after_the_restart_and_the_own_leav
 }
 
 #[test]
+fn a_crash_during_coalescing_keeps_the_run_for_a_leave_unless_the_member_has_returned() {
+    run_in_parallel(&[false, true], |&returns| {
+        let builder = watcher().with_file("held.toml", HOLDING_PROFILE);
+        let mut a = builder.arg("-profile=./held.toml").start();
+        let mut b = start_backend(&a);
+        b.cli(&["leave"]).success();
+        b.wait_for_exit();
+        wait_for_statuses(&[&a], &[("a", "alive"), ("b", "left")]);
+        if returns {
+            b.restart();
+            wait_all_alive(&[&a, &b]);
+        }
+        // The start of this run is flushed, and with it all that precedes it.
+        assert_eq!(take_runs(&a), [""; 0]);
+        send(&a, "flush");
+
+        stop(&mut a, "KILL");
+        a.restart();
+        let mut runs = take_runs(&a);
+        if !returns {
+            assert_eq!(runs.pop(), Some(format!("member-leave {INPUT_FOR_B}")));
+        }
+        assert_eq!(runs, [""; 0]);
+    });
+}
+
+#[test]
 fn a_leave_that_arrives_while_the_shutdown_waits_for_a_script_runs_after_the_restart() {
     let mut a = watcher().start();
     let mut b = start_backend(&a);

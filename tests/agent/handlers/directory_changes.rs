@@ -31,11 +31,12 @@ fn runs_until_last(agent: &Agent) -> Vec<String> {
 }
 
 #[test]
-fn no_event_is_lost_while_a_handler_is_missing_or_not_executable_for_three_seconds() {
-    run_in_parallel(&["file", "mode", "directory"], |fault| {
+fn no_event_is_lost_while_a_handler_is_missing_empty_or_not_executable_for_three_seconds() {
+    run_in_parallel(&["file", "empty", "mode", "directory"], |fault| {
         let agent = start();
         match *fault {
             "file" => fs::remove_file(agent.file(HANDLER)).expect("an own file"),
+            "empty" => agent.write(HANDLER, ""),
             "mode" => set_mode(&agent, 0o644),
             _ => fs::remove_dir_all(agent.file("handlers")).expect("an own directory"),
         }
@@ -87,7 +88,7 @@ fn a_file_that_returns_without_its_header_does_not_get_the_waiting_runs() {
     let agent = start();
     fs::remove_file(agent.file(HANDLER)).expect("an own file");
     send(&agent, "waiting");
-    agent.wait_for_log("is missing or not executable; waiting up to 10s");
+    agent.wait_for_log("is missing or cannot run; waiting up to 10s");
 
     agent.write(HANDLER, "#!/bin/sh\necho wrong >>runs\n");
     agent.wait_for_log("Dropping queued runs whose handler file is missing or cannot run: 1");
@@ -102,10 +103,58 @@ fn a_file_that_returns_with_another_header_gets_only_the_waiting_runs_that_match
         send(&agent, event);
     }
     agent.wait_for_log("Received event: user-event: third");
-    agent.wait_for_log("is missing or not executable; waiting up to 10s");
+    agent.wait_for_log("is missing or cannot run; waiting up to 10s");
 
     agent.write(HANDLER, &SCRIPT.replace("user,query", "user:kept,user:last"));
     assert_eq!(runs_until_last(&agent), ["kept", "last"]);
+}
+
+#[test]
+fn an_emptied_file_that_is_named_after_its_event_keeps_its_conditions() {
+    const NAMED: &str = "handlers/user-excluded";
+    const CONDITIONAL: &str = "#!/bin/sh\n# fyrd-at: role=db\necho wrong >>runs\n";
+    let agent = start();
+    agent.write(NAMED, CONDITIONAL);
+    agent.wait_for_log("/handlers: 2");
+
+    agent.write(NAMED, "");
+    agent.wait_for_log("user-excluded: it is empty");
+    send(&agent, "excluded");
+    agent.write(NAMED, CONDITIONAL);
+
+    assert_eq!(runs_until_last(&agent), ["excluded", "last"]);
+}
+
+#[test]
+fn a_run_follows_the_header_of_a_file_that_has_changed_since_the_scan() {
+    let agent = start();
+    agent.write(HANDLER, &SCRIPT.replace("user,query", "user:last"));
+    send(&agent, "unwanted");
+    assert_eq!(runs_until_last(&agent), ["last"]);
+}
+
+#[test]
+fn queued_runs_wait_for_a_file_that_is_unsafe_for_a_moment() {
+    let agent = start();
+    agent.write(
+        HANDLER,
+        &format!("{SCRIPT}while [ ! -e go ]; do sleep 0.05; done\n"),
+    );
+    for event in ["first", "second"] {
+        send(&agent, event);
+    }
+    agent.wait_for_log("Received event: user-event: second");
+    until("the first run has begun", || agent.read("runs") == "first\n");
+
+    set_mode(&agent, 0o775);
+    agent.write("go", "");
+    agent.wait_for_log("is missing or cannot run; waiting up to 10s");
+    assert_eq!(agent.read("runs"), "first\n");
+
+    set_mode(&agent, 0o755);
+    until("the second run has begun", || {
+        agent.read("runs") == "first\nsecond\n"
+    });
 }
 
 #[test]

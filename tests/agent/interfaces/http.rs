@@ -190,7 +190,11 @@ fn members_include_readiness_rtt_and_coordinates() {
     let of_other =
         |query: &str| get(&agent, &format!("/v1/members?name=other{query}")).json()["members"][0].clone();
     let since = |member: &serde_json::Value| {
-        chrono::DateTime::parse_from_rfc3339(member["since"].as_str().unwrap()).unwrap()
+        member["since"]
+            .as_str()
+            .unwrap()
+            .parse::<jiff::Timestamp>()
+            .unwrap()
     };
 
     let joined = eventually("the other is probed", TIMEOUT, || match of_other("") {

@@ -1,51 +1,16 @@
 //! Other users of a host get neither the key nor control of an encrypted agent.
 
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 
 use super::raw_client::{HANDSHAKE, request};
 use crate::support::hosts::Hosts;
 use crate::support::network::{Network, RoutedNetwork};
 use crate::support::process::KillOnDrop;
-use crate::support::tier::{Tier, tool};
-use crate::support::{Agent, AgentBuilder, CommandOutput, KEY_16, KEY_32, Kind, TIMEOUT, http, until};
-
-const ROOT: u32 = 0;
-const AGENT_USER: u32 = 54331;
-const OTHER_USER: u32 = 54332;
-
-/// The launcher for a user's commands. The capability lets them reach the binary and the test's files.
-fn as_user(user: u32) -> Vec<String> {
-    Tier::Root.require();
-    let line = format!(
-        "setpriv --reuid={user} --regid={user} --clear-groups --pdeathsig=keep --inh-caps=+dac_override \
-         --ambient-caps=+dac_override"
-    );
-    line.split(' ').map(str::to_owned).collect()
-}
-
-fn encrypted() -> AgentBuilder {
-    AgentBuilder::new(Kind::Fyrd, "n1").key(Some(KEY_32))
-}
-
-/// Runs a command of `kind` under a launcher, against the RPC port of the agent at `host`.
-fn run(kind: Kind, launcher: &[String], agent: &Agent, host: &str, args: &[&str]) -> CommandOutput {
-    let address = format!("{host}:{}", agent.rpc_port());
-    kind.run_with(args, launcher, &[("SERF_RPC_ADDR", &address)])
-}
-
-fn run_as(user: u32, agent: &Agent, args: &[&str]) -> CommandOutput {
-    run(Kind::Fyrd, &as_user(user), agent, "127.0.0.1", args)
-}
-
-#[track_caller]
-fn assert_denied(output: &CommandOutput) {
-    let text = format!("{}{}", output.stdout, output.stderr);
-    assert!(
-        output.code == Some(1) && text.contains("Permission denied") && !text.contains(KEY_32),
-        "{output:?}"
-    );
-}
+use crate::support::tier::{tool, unshare};
+use crate::support::users::{AGENT_USER, OTHER_USER, ROOT, as_user, assert_denied, encrypted, run, run_as};
+use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, TIMEOUT, http, until};
 
 #[test]
 #[ignore = "root"]
@@ -190,49 +155,6 @@ fn a_remote_client_is_not_taken_for_a_local_listener_on_its_port() {
     .success();
 }
 
-/// In a user namespace, all users outside it have the ID of `nobody`.
-#[test]
-#[ignore = "root"]
-fn an_agent_that_runs_as_nobody_in_a_user_namespace_does_not_trust_the_users_outside() {
-    let launcher = ["unshare", "--map-user=65534", "--map-group=65534"].map(str::to_owned);
-    let agent = encrypted().launcher(&launcher).start();
-    assert_denied(&run_as(OTHER_USER, &agent, &["keys", "export"]));
-    agent.wait_for_log("Cannot look up the users of RPC clients");
-}
-
-#[test]
-#[ignore = "tools"]
-fn if_the_lookup_fails_the_agent_says_so_and_everybody_is_read_only() {
-    // `systemd-run` would need a host. This makes only netlink sockets fail, as `RestrictAddressFamilies` does.
-    let directory = tempfile::tempdir().unwrap();
-    let source = directory.path().join("no_netlink.c");
-    let library = directory.path().join("no_netlink.so");
-    std::fs::write(&source, NO_NETLINK).unwrap();
-    let built = tool("cc")
-        .args(["-shared", "-fPIC", "-o"])
-        .args([&library, &source])
-        .status();
-    assert!(built.unwrap().success());
-
-    let launcher = ["env".to_owned(), format!("LD_PRELOAD={}", library.display())];
-    let agent = encrypted().launcher(&launcher).start();
-    agent.wait_for_log("[WARN] agent.ipc: Cannot look up the users of RPC clients");
-    agent.cli(&["members"]).success();
-    assert_denied(&agent.cli(&["keys", "export"]));
-    agent.wait_for_log("Failed to look up the user of client 127.0.0.1:");
-}
-
-const NO_NETLINK: &str = "#include <errno.h>
-#include <sys/socket.h>
-#include <sys/syscall.h>
-#include <unistd.h>
-int socket(int family, int type, int protocol) {
-    if (family != AF_NETLINK) return syscall(SYS_socket, family, type, protocol);
-    errno = EAFNOSUPPORT;
-    return -1;
-}
-";
-
 #[test]
 #[ignore = "root"]
 fn another_user_can_only_read_with_the_token_of_the_handlers() {
@@ -311,6 +233,59 @@ fn the_process_list_shows_no_key_or_token() {
     let mut lines = BufReader::new(monitor.stdout.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap().contains("[INFO]")));
     assert!(command_line(monitor.id()).contains("-rpc-auth=****** "));
+}
+
+#[test]
+#[ignore = "root"]
+fn a_binary_with_a_file_capability_hides_its_key_and_stays_undumpable() {
+    let directory = tempfile::tempdir().unwrap();
+    let binary = directory.path().join("fyrd");
+    // A copy in this process would be open for writing in the children that other tests fork.
+    assert!(
+        Command::new("cp")
+            .arg(Kind::Fyrd.program())
+            .arg(&binary)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let granted = tool("setcap")
+        .arg("cap_net_bind_service=+ep")
+        .arg(&binary)
+        .status();
+    assert!(granted.unwrap().success());
+
+    let script = format!("exec {} \"$@\"", binary.display());
+    let launcher = [
+        as_user(AGENT_USER),
+        ["sh", "-c", &script].map(str::to_owned).into(),
+    ]
+    .concat();
+    let agent = encrypted().launcher(&launcher).arg("-snapshot=").start();
+
+    let shown = command_line(agent.pid());
+    assert!(shown.contains("-encrypt=****"), "{shown}");
+    assert_eq!(agent.log_count("other users can read"), 0);
+    let memory = std::fs::metadata(format!("/proc/{}/mem", agent.pid())).unwrap();
+    assert_eq!(memory.uid(), ROOT);
+}
+
+#[test]
+#[ignore = "namespaces"]
+fn a_command_warns_if_it_has_a_secret_that_it_cannot_hide() {
+    let script = "mount --bind /dev/null /proc/$$/mem && exec \"$0\" \"$@\"";
+    let launcher = [unshare("--mount"), vec!["sh", "-c", script]].concat();
+    let launcher: Vec<String> = launcher.into_iter().map(str::to_owned).collect();
+    let warns = |flag: &str| {
+        let output = Kind::Fyrd.run_with(&["validate", "-snapshot=", flag], &launcher, &[]);
+        assert!(!output.stderr.contains(KEY_32), "{output:?}");
+        output
+            .stderr
+            .contains("Warning: other users can read the key or token")
+    };
+
+    assert!(warns(&format!("-encrypt={KEY_32}")));
+    assert!(!warns("-node=n1"));
 }
 
 #[test]

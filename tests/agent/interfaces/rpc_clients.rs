@@ -67,9 +67,13 @@ fn the_client_limit_evicts_idle_clients_and_then_refuses_with_a_reason() {
     exchange(&mut monitoring, STREAM_REQUEST, STREAM_REPLY);
     drop(monitoring);
 
-    let mut idle: Vec<TcpStream> = (0..40).map(|_| connect(&agent)).collect();
-    idle.iter_mut()
-        .for_each(|client| exchange(client, HANDSHAKE, HANDSHAKE_REPLY));
+    // Each shakes hands at once, or it could be evicted while the agent still counts the first client.
+    let mut idle: Vec<TcpStream> = Vec::new();
+    while idle.len() < 40 {
+        let mut client = connect(&agent);
+        exchange(&mut client, HANDSHAKE, HANDSHAKE_REPLY);
+        idle.push(client);
+    }
     for command in ["members", "info"] {
         assert!(agent.cli(&[command]).success().contains("n1"));
     }

@@ -8,7 +8,7 @@ use crate::support::tier::Tier;
 use crate::support::{AgentBuilder, Kind, http};
 
 /// Three for each agent that the script starts, and one for a proxy.
-const PORTS: usize = 49;
+const PORTS: usize = 55;
 
 #[test]
 #[ignore = "tools"]

@@ -175,7 +175,7 @@ fn only_a_removal_that_members_have_missed_says_to_repeat_it() {
     wait_all_alive(&[&a, &b]);
     let says_to_repeat = |args: &[&str]| {
         let output = a.cli(&[&["keys", "-force"], args].concat());
-        output.stderr.contains("Repeat this command after they return")
+        output.stderr.contains("repeat this command then")
     };
     assert!(!says_to_repeat(&["remove", KEY_16]));
 
@@ -207,11 +207,11 @@ fn an_unused_stored_keyring_is_blamed_on_its_key_only_without_a_keyring_file() {
 
 #[test]
 fn an_agent_without_host_keys_gives_advice_that_fits_the_command() {
-    let a = agent("a", KEY_32).start();
+    let a = agent("a", KEY_32).arg("-snapshot=").start();
     for (command, advice) in [
         (["keys", "token", "b"].as_slice(), EXPORT_ADVICE),
         (&["keys", "rotate", "-without=b"], "To lock out a stolen host"),
-        (&["keys", "hosts"], "#switch-to-a-keyring-file"),
+        (&["keys", "hosts"], "#host-keys"),
     ] {
         let output = a.cli(command);
         assert_eq!(output.code, Some(1));

@@ -144,8 +144,11 @@ fn the_removal_of_a_key_that_no_member_has_says_so() {
 }
 
 #[test]
-fn an_offline_rotation_without_a_keyring_file_says_what_to_do_instead() {
-    let refused = builder("a").start().cli(&["keys", "rotate", "-offline=1h"]);
+fn an_offline_rotation_without_host_keys_says_what_to_do_instead() {
+    let refused = builder("a")
+        .arg("-snapshot=")
+        .start()
+        .cli(&["keys", "rotate", "-offline=1h"]);
     assert!(
         refused.code == Some(1) && refused.stdout.contains("Rotate without -offline"),
         "{refused:?}"
@@ -217,7 +220,7 @@ fn a_terminal_shows_the_wait_for_a_silent_member_and_the_keys_of_the_others() {
         ),
         (
             format!("use {KEY_16}"),
-            "list their keys",
+            "confirm the change",
             "c  no answer".to_owned(),
         ),
         ("list".to_owned(), "list their keys", fingerprint(KEY_32)),

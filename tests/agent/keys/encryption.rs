@@ -45,7 +45,12 @@ fn enabling_encryption_keeps_agents_connected_and_warns_until_the_last_step() {
     let mut a = builder("a").start();
     let mut b = builder("b").join(&a).start();
     let plain = a.cli(&["keys", "rotate"]);
-    assert!(plain.code == Some(1) && plain.stdout.contains("docs/keys.md#encrypt-an-existing-cluster"));
+    assert!(
+        plain.code == Some(1)
+            && plain
+                .stdout
+                .contains("docs/encryption.md#encrypt-an-existing-cluster")
+    );
 
     let restart = |agent: &mut Agent| {
         agent.write(FILE, &settings(false, false));

@@ -31,6 +31,7 @@ fn agents_learn_host_keys_and_report_a_changed_one() {
     let mut n2 = with_keyring("n2").join(&n1).start();
     let n3 = AgentBuilder::new(Kind::Fyrd, "n3")
         .key(Some(KEY_32))
+        .arg("-snapshot=")
         .join(&n1)
         .start();
     wait_all_alive(&[&n1, &n2, &n3]);
@@ -41,7 +42,12 @@ fn agents_learn_host_keys_and_report_a_changed_one() {
     wait_for_host_entry(&n1, "n3", "cannot take part");
     assert_eq!(n3.log_count("no host key"), 0);
     let asked = n3.cli(&["keys", "hosts"]);
-    assert!(asked.stdout.contains("it has no keyring_file"), "{asked:?}");
+    assert!(
+        asked
+            .stdout
+            .contains("it has neither a snapshot nor a keyring_file"),
+        "{asked:?}"
+    );
 
     let has_problems = |count| {
         http::get(&n1, "/metrics")

@@ -10,6 +10,7 @@ mod key_files;
 mod locked_out;
 mod missed_switch;
 mod offline;
+mod plain_theft;
 mod recover;
 mod recovery_tokens;
 mod refusals;

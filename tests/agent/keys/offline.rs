@@ -106,10 +106,79 @@ fn a_host_that_missed_a_manual_key_replacement_needs_a_recovery_token() {
 }
 
 #[test]
-fn an_ordinary_rotation_says_which_grants_it_cancels() {
-    let [lead, n2, _lost, mut laptop] = cluster(retry_join);
+fn force_leave_cancels_the_grant_on_a_member_that_only_hears_of_it() {
+    let [mut lead, n2, lost, mut laptop] = cluster(retry_join);
     rotate(&lead, &["-offline=1h"]).success();
-    lead.cli(&["force-leave", "-prune", "laptop"]).success();
+    n2.wait_for_log(GRANT_LOG_LINE);
+    lead.kill();
+
+    lost.cli(&["force-leave", "laptop"]).success();
+    until("the laptop has left", || {
+        n2.statuses().is_ok_and(|seen| seen["laptop"] == "left")
+    });
+    assert_locked_out(&mut laptop);
+    n2.wait_for_log("n2 has cancelled the grant of a removed host");
+}
+
+#[test]
+fn force_leave_cancels_the_grant_on_a_member_that_was_down() {
+    let [lead, mut n2, lost, mut laptop] = cluster(retry_join);
+    rotate(&lead, &["-offline=1h"]).success();
+    n2.wait_for_log(GRANT_LOG_LINE);
+    n2.kill();
+    lost.cli(&["force-leave", "-prune", "laptop"]).success();
+    until("the gossip has ended", || {
+        [&lead, &lost]
+            .iter()
+            .all(|agent| agent.info()["serf"]["intent_queue"] == "0")
+    });
+
+    n2.restart();
+    n2.wait_for_log("has cancelled the grant of a removed host");
+    assert_locked_out(&mut laptop);
+}
+
+/// A leader and a laptop that it has reaped since a rotation with `-offline`.
+fn reaped_laptop() -> [Agent; 2] {
+    let [lead, laptop] = with_known_hosts(&["lead", "laptop"])
+        .try_into()
+        .expect("two plans");
+    let lead = lead.with_file("reap.json", r#"{"reconnect_timeout":"10s"}"#);
+    let lead = lead.arg("-config-file=reap.json").start();
+    let mut laptop = retry_join(laptop, &lead).start();
+    wait_all_alive(&[&lead, &laptop]);
+    laptop.kill();
+    until("the laptop has failed", || {
+        lead.statuses().is_ok_and(|seen| seen["laptop"] == "failed")
+    });
+
+    rotate(&lead, &["-offline=1h"]).success();
+    eventually("the laptop is reaped", Duration::from_secs(90), || {
+        match lead.statuses() {
+            Ok(seen) if !seen.contains_key("laptop") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    [lead, laptop]
+}
+
+#[test]
+fn a_reaped_host_keeps_its_grant() {
+    let [lead, mut laptop] = reaped_laptop();
+    laptop.restart();
+    wait_all_alive(&[&lead, &laptop]);
+}
+
+#[test]
+fn force_leave_cancels_the_grant_of_a_reaped_host() {
+    let [lead, mut laptop] = reaped_laptop();
+    lead.cli(&["force-leave", "laptop"]).success();
+    assert_locked_out(&mut laptop);
+}
+
+#[test]
+fn an_ordinary_rotation_says_which_grants_it_cancels() {
+    let [lead, mut laptop] = reaped_laptop();
     let output = rotate(&lead, &[]);
     assert!(
         output.stderr.contains("cancels the pending grants of laptop"),
@@ -117,7 +186,6 @@ fn an_ordinary_rotation_says_which_grants_it_cancels() {
     );
     let output = rotate(&lead, &["-offline=1h"]);
     assert!(output.stderr.contains("fyrd keys token laptop\n"), "{output:?}");
-    assert_eq!(keys(&n2), keys(&lead));
     assert_locked_out(&mut laptop);
 }
 

@@ -1,12 +1,14 @@
 //! Key changes that stop instead of locking a member out, and those that must go on.
 
+use std::assert_matches;
+
 use fyrd::{Error, Key};
 
 use crate::support::disk::Disk;
 use crate::support::embedded::{block_on, builder_on};
 use crate::support::keys::fingerprint;
 use crate::support::lockout::{
-    NEW, OLD, WRONG, builder, change_key, cluster, key_count, run_step, stop, wait_for_status,
+    NEW, OLD, WRONG, builder, change_key, cluster, key_count, run_step, start, stop, wait_for_status,
 };
 use crate::support::port::Port;
 use crate::support::theft::with_known_hosts;
@@ -105,7 +107,7 @@ fn a_new_member_refuses_for_a_host_that_left_before_it_joined_until_any_host_rem
     let [a, mut b] = cluster(["a", "b"]);
     stop(&mut b, &a);
     let new = builder("new").join(&a).start();
-    assert_refused(&new, &["rotate"], "in doubt:  b  left\n");
+    assert_refused(&new, &["rotate"], "in doubt:  b  offline");
 
     a.cli(&["force-leave", "b"]).success();
     until("the rotation succeeds", || {
@@ -114,15 +116,93 @@ fn a_new_member_refuses_for_a_host_that_left_before_it_joined_until_any_host_rem
 }
 
 #[test]
-fn a_host_that_has_left_does_not_stop_the_use_flag_but_a_failed_one_does() {
+#[ignore = "tools"]
+fn serfs_forms_stop_for_fyrd_that_has_left_and_for_a_failed_host_but_not_for_serf_that_has_left() {
     let [a, mut b, mut c] = cluster(["a", "b", "c"]);
+    let mut serf = AgentBuilder::new(Kind::Serf, "serf")
+        .key(Some(OLD))
+        .join(&a)
+        .start();
+    wait_all_alive(&[&a, &b, &c, &serf]);
     keys(&a, &["install", NEW]);
     stop(&mut b, &a);
-    keys(&a, &[&format!("-use={NEW}")]);
+    stop(&mut serf, &a);
+
+    let flag = format!("-use={NEW}");
+    assert_refused(&a, &[&flag], "in doubt:  b  left\n\n");
+    let refused = a.cli_as(Kind::Serf, &["keys", &flag]);
+    let has_cure = refused.stdout.contains("b  left") && refused.stdout.contains("force-leave");
+    assert!(refused.code == Some(1) && has_cure, "{refused:?}");
+    a.cli_as(Kind::Serf, &["force-leave", "b"]).success();
+    until("all members know of the removal", || {
+        a.cli_as(Kind::Serf, &["keys", &flag]).code == Some(0)
+    });
 
     c.kill();
     wait_for_status(&a, &c, "failed");
     assert_refused(&a, &[&format!("-use={OLD}")], "in doubt:  c  failed\n");
+}
+
+#[test]
+fn a_host_that_was_reaped_stops_a_new_primary_key_until_it_is_removed() {
+    let config = r#"{"tombstone_timeout": "1s", "reconnect_timeout": "1s"}"#;
+    let builder = |name| {
+        builder(name)
+            .with_file("short.json", config)
+            .arg("-config-file=short.json")
+    };
+    let [mut a, b, c, mut left, mut failed] = start(["a", "b", "c", "left", "failed"].map(builder));
+    stop(&mut left, &a);
+    failed.kill();
+    until("both are reaped", || {
+        a.statuses().is_ok_and(|seen| seen.len() == 3)
+    });
+    a.kill();
+    a.restart();
+    wait_all_alive(&[&a, &b, &c]);
+
+    assert_refused(&a, &["rotate"], "in doubt:  failed  offline");
+    assert_eq!(
+        a.cli(&["force-leave", "-failed-for=1s"]).success(),
+        "failed\nleft\n"
+    );
+    keys(&a, &["rotate", SHORT_WAIT]);
+}
+
+#[test]
+fn a_host_that_was_off_during_remove_drops_the_key_unless_it_was_installed_again() {
+    let [mut a, mut b] = cluster(["a", "b"]);
+    keys(&a, &["install", NEW]);
+    keys(&a, &["use", NEW]);
+    stop(&mut b, &a);
+    keys(&a, &["remove", SHORT_WAIT, OLD]);
+
+    b.restart();
+    until("b has dropped the key", || key_count(&b) == 1);
+    wait_all_alive(&[&a, &b]);
+
+    // Now "a" misses the installation, and still reports the removal.
+    stop(&mut a, &b);
+    keys(&b, &["install", OLD]);
+    a.restart();
+    wait_all_alive(&[&a, &b]);
+    a.cli(&["join", &b.address()]).success();
+    assert_eq!([key_count(&a), key_count(&b)], [1, 2]);
+}
+
+#[test]
+fn the_library_refuses_a_key_that_a_new_member_lacks() {
+    let [a] = cluster(["a"]);
+    let port = Port::reserve();
+    let state = tempfile::tempdir().expect("a directory");
+    let program = embed(&port, &a, &state);
+    block_on(program.keys().install(&key(NEW))).expect("installed");
+
+    let _new = builder("new").join(&a).start();
+    until("the program lists it", || program.members().len() == 3);
+    let refused = block_on(program.keys().use_key(&key(NEW)));
+    assert_matches!(refused, Err(Error::Refused(_)));
+    assert_eq!(a.info()["encryption"]["primary_key"], fingerprint(OLD));
 }
 
 #[test]
@@ -200,7 +280,11 @@ fn the_library_refuses_a_new_primary_key_while_a_member_is_down() {
     let state = tempfile::tempdir().expect("a directory");
     let program = embed(&port, &a, &state);
     block_on(program.keys().install(&key(NEW))).expect("installed");
-    assert_would_lock_out(block_on(program.keys().use_key(&key(NEW))), "b", "left");
+    assert_would_lock_out(
+        block_on(program.keys().use_key(&key(NEW))),
+        "b",
+        "offline, and no longer listed",
+    );
     block_on(program.keys().skip_left().use_key(&key(NEW))).expect("used");
 
     c.kill();

@@ -288,10 +288,7 @@ fn key_changes_wait_for_a_restarting_member_and_name_an_absent_one() {
         output.code == Some(0) && output.stderr.contains("b has left"),
         "{output:?}"
     );
-    assert!(
-        !output.stderr.contains("keys token"),
-        "it needs host keys: {output:?}"
-    );
+    assert!(output.stderr.contains("keys token"), "{output:?}");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The library API: agents embedded in the test process, used without an async runtime.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -168,7 +169,7 @@ fn embedded_agents_support_events_queries_tags_keys_and_leave() {
     });
     assert_eq!((query.name.as_str(), query.from.as_str()), ("load", "b"));
     block_on(query.answer("3.28")).unwrap();
-    assert!(matches!(block_on(query.answer("again")), Err(Error::Refused(_))));
+    assert_matches!(block_on(query.answer("again")), Err(Error::Refused(_)));
     assert_eq!(asking.join().unwrap(), Some(("a".to_owned(), b"3.28".to_vec())));
 
     block_on(a.set_tags([("role", "cache"), ("size", "3")])).unwrap();
@@ -186,8 +187,7 @@ fn embedded_agents_support_events_queries_tags_keys_and_leave() {
     block_on(a.keys().use_key(&new)).unwrap();
     block_on(b.keys().remove(&old)).unwrap();
     let keys = block_on(b.keys().list()).unwrap();
-    assert!(
-        matches!(&keys[..], [only] if only.key == new && only.members == 2 && only.writers == 2),
+    assert_matches!(&keys[..], [only] if only.key == new && only.members == 2 && only.writers == 2,
         "{keys:?}"
     );
 
@@ -198,7 +198,7 @@ fn embedded_agents_support_events_queries_tags_keys_and_leave() {
     block_on(b.leave()).unwrap();
     other.join().unwrap().unwrap();
     block_on(b.leave()).expect("it has left already");
-    assert!(matches!(block_on(b.user_event("late", "")), Err(Error::Stopped)));
+    assert_matches!(block_on(b.user_event("late", "")), Err(Error::Stopped));
     until("a knows that b has left", || {
         a.members().get("b").map(Member::status) == Some(MemberStatus::Left)
     });
@@ -225,7 +225,7 @@ fn a_key_that_is_primary_on_some_member_cannot_be_removed() {
     until("a knows b", || a.members().alive().len() == 2);
 
     let removed = block_on(a.keys().remove(&Key::parse(KEY_16).unwrap()));
-    assert!(matches!(removed, Err(Error::Refused(_))), "{removed:?}");
+    assert_matches!(removed, Err(Error::Refused(_)));
     let keys = block_on(b.keys().list()).unwrap();
     assert!(
         keys.len() == 2 && keys.iter().all(|key| key.members == 2),
@@ -238,7 +238,7 @@ fn members_can_start_in_any_order() {
     let (first, second) = (Port::reserve(), Port::reserve());
     let seed = format!("127.0.0.1:{}", second.number());
     let a = block_on(builder_on(&first, "a").join([seed]).start()).unwrap();
-    assert!(matches!(block_on(a.owner("backup")), Err(Error::Alone)), "{a:?}");
+    assert_matches!(block_on(a.owner("backup")), Err(Error::Alone), "{a:?}");
     let b = block_on(builder_on(&second, "b").start()).unwrap();
     until("both are there", || {
         [&a, &b].iter().all(|agent| agent.members().alive().len() == 2)
@@ -260,7 +260,7 @@ fn an_agent_with_another_key_does_not_start() {
 
     for builder in [builder_on(&two, "b").key(wrong), builder_on(&two, "b")] {
         let error = start(builder).expect_err("no member lets it in");
-        assert!(matches!(error, Error::Encryption(_)), "{error}");
+        assert_matches!(error, Error::Encryption(_), "{error}");
         assert!(error.to_string().contains(&a.address().to_string()), "{error}");
     }
     let b = start(builder_on(&two, "b").key(right)).expect("the port is free again");
@@ -412,7 +412,7 @@ fn an_agent_that_left_owns_no_job_until_it_rejoins_or_loses_its_snapshot() {
     block_on(a.stop());
 
     let b = start();
-    assert!(matches!(block_on(b.owner("backup")), Err(Error::Alone)));
+    assert_matches!(block_on(b.owner("backup")), Err(Error::Alone));
     block_on(b.leave()).unwrap();
     std::fs::remove_dir_all(&snapshot).unwrap();
     assert_eq!(block_on(start().owner("backup")).unwrap().name(), "b");
@@ -493,8 +493,7 @@ fn each_step_of_a_rotation_waits_for_a_member_that_restarts() {
     }
 
     let keys = block_on(b.keys().list()).unwrap();
-    assert!(
-        matches!(&keys[..], [only] if only.key == new && only.writers == 2),
+    assert_matches!(&keys[..], [only] if only.key == new && only.writers == 2,
         "{keys:?}"
     );
 }
@@ -511,7 +510,7 @@ fn a_program_that_would_lose_a_new_key_refuses_it() {
         "{refused:?}"
     );
     let keys = block_on(agent.keys().list()).unwrap();
-    assert!(matches!(&keys[..], [only] if only.key == old), "{keys:?}");
+    assert_matches!(&keys[..], [only] if only.key == old, "{keys:?}");
 }
 
 #[test]
@@ -624,12 +623,9 @@ fn invalid_settings_give_distinct_errors() {
     let failed = |builder: Builder| block_on(builder.start()).expect_err("it cannot start");
     let other = || builder_on(&other, "b");
 
-    assert!(matches!(failed(builder_on(&port, "b")), Error::Bind(_)));
-    assert!(matches!(failed(other().snapshot(&snapshot)), Error::Snapshot(_)));
-    assert!(matches!(
-        failed(other().keyring_file("/nonexistent")),
-        Error::Keyring(_)
-    ));
+    assert_matches!(failed(builder_on(&port, "b")), Error::Bind(_));
+    assert_matches!(failed(other().snapshot(&snapshot)), Error::Snapshot(_));
+    assert_matches!(failed(other().keyring_file("/nonexistent")), Error::Keyring(_));
 
     for (builder, setting, reason) in [
         (other().profile("moon"), "profile", "unknown profile 'moon'"),
@@ -664,7 +660,7 @@ fn invalid_settings_give_distinct_errors() {
             .tag("x", "y".repeat(600)),
     ] {
         let error = failed(builder);
-        assert!(matches!(error, Error::Refused(_)), "{error}");
+        assert_matches!(error, Error::Refused(_), "{error}");
     }
 
     let malformed = block_on(agent.query(Question::new("load").tag("role", "(")));
@@ -814,6 +810,6 @@ fn an_agent_that_loses_a_name_conflict_reports_name_taken() {
     let mut events = late.events();
     while block_on(events.next()).is_some() {}
     let error = block_on(late.leave()).expect_err("it has not left");
-    assert!(matches!(&error, Error::NameTaken(name) if name == "b"), "{error}");
+    assert_matches!(&error, Error::NameTaken(name) if name == "b", "{error}");
     drop(others);
 }

@@ -11,7 +11,8 @@ fn the_recipes_work_with_a_strict_umask_roots_directory_and_a_custom_token() {
     run_script(
         &hosts,
         &[0],
-        "chown root:root /etc/fyrd; chmod g-s,a+rx /etc/fyrd",
+        "chown root:root /etc/fyrd; chmod g-s,a+rx /etc/fyrd
+        fyrd keygen -out=/var/lib/fyrd/keyring; systemctl start fyrd",
     );
 
     for (page, heading) in [

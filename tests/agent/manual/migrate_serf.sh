@@ -255,7 +255,7 @@ the_state_of_a_disabled_agent_is_copied_back() {
     fyrd keys rotate
     fyrd tags -set role=db
     fyrd event handled
-    clock=$(fyrd info | grep event_time)
+    clock=$(fyrd info | grep event_time | sort -n -k3)
     systemctl disable --now fyrd
     # A host that an old version has migrated gets this file by hand, just before the rollback.
     touch /etc/fyrd/from-serf.env

@@ -83,13 +83,13 @@ UNIT
     let replace = recipe("moving-from-serf.md", "Option 1", "migrate-serf replace-binary");
     run_script(&hosts, &[ALPHA], &replace);
     run_script(&hosts, &[GAMMA], &replace);
-    reboot(&hosts, ALPHA, "fyrd", 2);
-    retry_script(&hosts, ALPHA, "fyrd keys list | grep -F '[2/2]'");
-    run_script(
-        &hosts,
-        &[ALPHA],
-        &recipe("keys.md", "Rotate the key", "keys rotate"),
-    );
+    hosts.reboot(ALPHA);
+    // Root must name the agent of another user before it sends or fetches keys.
+    let addressed = |script: &str| format!("export FYRD_RPC_ADDR=127.0.0.1:7373\n{script}");
+    let check = "fyrd info | grep 'version = fyrd'; fyrd keys list | grep -F '[2/2]'";
+    retry_script(&hosts, ALPHA, &addressed(check));
+    let rotate = recipe("keys.md", "Rotate the key", "keys rotate");
+    run_script(&hosts, &[ALPHA], &addressed(&rotate));
 
     migrate(&hosts, "serf");
     run_manual_procedures(&hosts);
@@ -103,7 +103,7 @@ UNIT
         &[ALPHA],
         &recipe("moving-from-serf.md", "Option 2", "migrate-serf restore-service"),
     );
-    retry_script(&hosts, ALPHA, "fyrd keys list | grep -F '[3/3]'");
+    retry_script(&hosts, ALPHA, &addressed("fyrd keys list | grep -F '[3/3]'"));
     run_script(
         &hosts,
         &[ALPHA],

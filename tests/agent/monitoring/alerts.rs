@@ -163,6 +163,8 @@ fn each_alert_fires_for_its_cause() {
     gone.cli(&["leave"]).success();
     gone.wait_for_exit();
     dead.kill();
+    // With these links, the snapshot frees no room by deleting its reserve or its store.
+    disk.shell("cp -al snapshot kept").success();
     disk.shell("dd if=/dev/zero of=filler bs=4k");
 
     fires("FyrdUdpClosed", "deaf");

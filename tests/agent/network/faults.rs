@@ -278,7 +278,7 @@ fn faketime_launcher(clock: &Path) -> Vec<String> {
 #[test]
 #[ignore = "tools"]
 fn reported_timestamps_are_corrected_when_the_system_clock_is_set_after_startup() {
-    let now = || chrono::Utc::now().timestamp();
+    let now = || jiff::Timestamp::now().as_second();
     let directory = tempfile::tempdir().expect("a directory");
     let clock = directory.path().join("clock");
     std::fs::write(&clock, "+90").expect("the clock");
@@ -295,8 +295,8 @@ fn reported_timestamps_are_corrected_when_the_system_clock_is_set_after_startup(
     assert!(wait.stdout.contains("unchanged since before -since"), "{wait:?}");
 
     let is_past = |what: &str, time: &str| {
-        let time = chrono::DateTime::parse_from_rfc3339(time).expect("a time");
-        let age = now() - time.timestamp();
+        let time = time.parse::<jiff::Timestamp>().expect("a time");
+        let age = now() - time.as_second();
         assert!((1..60).contains(&age), "{what}: {time} is {age} s ago");
     };
     let members = get(&agent, "/v1/members").json();
@@ -328,9 +328,9 @@ fn reported_timestamps_are_corrected_when_the_system_clock_is_set_after_startup(
             .success();
         let shown: serde_json::Value = serde_json::from_str(&shown).expect("JSON");
         let time = shown["members"][0]["since"].as_str().expect("a time");
-        let time = chrono::DateTime::parse_from_rfc3339(time).expect("a time");
+        let time = time.parse::<jiff::Timestamp>().expect("a time");
         // Times in the future are shown as the present.
-        if time.timestamp() <= started_at {
+        if time.as_second() <= started_at {
             Ok(())
         } else {
             Err(shown.to_string())

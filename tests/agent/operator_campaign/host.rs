@@ -172,13 +172,9 @@ impl Host {
         &mut self.agent
     }
 
-    /// Waits until the snapshot is up to date: the query advances a clock, and `info` answers only when the clocks are
-    /// on disk.
+    /// Waits until the snapshot is up to date.
     pub fn flush(&self) {
-        self.agent
-            .cli(&["query", "-no-ack", "-timeout=1ms", "flush"])
-            .success();
-        self.agent.info();
+        crate::support::restarts::flush(&self.agent);
     }
 
     pub fn log_since_start(&self) -> String {

@@ -30,7 +30,7 @@ impl Journal {
     }
 
     fn line(&mut self, text: impl Display) {
-        let time = chrono::Utc::now().format("%T%.3f");
+        let time = jiff::Timestamp::now().strftime("%T%.3f");
         writeln!(self.text, "{time} {text}").expect("a string has room");
     }
 }

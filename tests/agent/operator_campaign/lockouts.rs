@@ -1,4 +1,4 @@
-//! Checks the hosts that have missed a key change, and brings them back (docs/keys.md#a-member-missed-a-rotation).
+//! Checks the hosts that have missed a key change, and brings them back (docs/key-recovery.md#a-host-is-locked-out).
 
 use super::actions::Signal;
 use super::cluster::{Cluster, KEY_TIMEOUT};

@@ -268,6 +268,21 @@ fn slow_syncs_only_delay_a_rotation() {
 
 #[test]
 #[ignore = "tools"]
+fn slow_syncs_only_delay_the_steps_of_a_key_change() {
+    let agent = with_injected_syncs("-e inject=fsync:delay_exit=600ms")
+        .arg("-profile=wan")
+        .start();
+    for (step, key) in [("install", KEY_16), ("use", KEY_16), ("remove", KEY_32)] {
+        let done = agent.cli(&["keys", step, key]);
+        assert!(
+            done.code == Some(0) && !done.stderr.contains("will lose"),
+            "{step}: {done:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "tools"]
 fn a_failing_sync_stops_a_rotation_although_the_files_have_the_new_key() {
     let agent = with_injected_syncs("-P $(pwd -P)/snapshot -e inject=fsync:error=EIO").start();
     let stopped = agent.cli(&["keys", "rotate", "-timeout=6s", KEY_16]);

@@ -1,13 +1,16 @@
 //! The default snapshot of an agent with a key and no snapshot setting (docs/snapshot.md#the-default-snapshot).
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
 
 use crate::support::agent::STATE_DIRECTORY;
 use crate::support::keys::{OTHER_KEY, fingerprint};
 use crate::support::restarts::{
     assert_handles, handled, plain, primary_key, rotate, send, snapshot_path, stop, wait_for_end_of_gossip,
 };
+use crate::support::tier::Tier;
 use crate::support::{Agent, AgentBuilder, KEY_16, KEY_24, KEY_32, Kind, wait_all_alive, wait_for_statuses};
 
 fn flags(key: &str, more: &[&str]) -> Vec<String> {
@@ -48,9 +51,7 @@ fn the_banner_and_info_name_a_private_directory() {
 #[test]
 fn without_systemd_the_snapshot_is_in_the_users_state_directory() {
     let home = tempfile::tempdir().unwrap();
-    let variable = format!("HOME={}", home.path().display());
-    let launcher = ["env", "-u", "STATE_DIRECTORY", "-u", "XDG_STATE_HOME", &variable];
-    let agent = plain("a").launcher(&launcher.map(str::to_owned)).start();
+    let agent = plain("a").launcher(&at_home(home.path(), &[])).start();
     assert!(snapshot_path(&agent).starts_with(home.path().join(".local/state/fyrd")));
 }
 
@@ -87,7 +88,7 @@ fn each_key_of_a_rotation_finds_the_snapshot_and_a_fresh_key_inherits_nothing() 
 
     restart_with(&mut b, OTHER_KEY, &[]);
     assert_ne!(snapshot_path(&b), path);
-    b.wait_for_log("This key does not open the snapshot");
+    b.wait_for_log("has never had this key");
     assert_eq!(primary_key(&b), fingerprint(OTHER_KEY));
     wait_for_statuses(&[&b], &[("b", "alive")]);
 
@@ -132,9 +133,9 @@ fn a_configured_path_takes_over_the_default_snapshot_unless_it_has_one() {
     assert_handles(&b, &["before", "missed"]);
     assert!(!b.log().contains("[WARN] serf: the"), "{}", b.log());
 
-    // Without the link, the plain command has a new snapshot, which must not replace the moved one.
+    // Without the card, the plain command has a new snapshot, which must not replace the moved one.
     stop(&mut b, "TERM");
-    fs::remove_file(&default).unwrap();
+    fs::remove_dir_all(&default).unwrap();
     b.set_args(flags(KEY_32, &[]));
     b.restart();
     restart_with(&mut b, KEY_32, &["-snapshot=moved"]);
@@ -243,29 +244,6 @@ fn a_retired_key_that_no_longer_opens_the_snapshot_is_refused() {
 }
 
 #[test]
-fn a_return_after_the_whole_cluster_has_changed_its_port_repeats_no_event() {
-    let (mut a, mut b) = pair();
-    stop(&mut a, "TERM");
-    stop(&mut b, "TERM");
-    let _first_port_of_a = a.change_gossip_port();
-    let first_port = b.change_gossip_port();
-    a.restart();
-    b.set_args(flags(KEY_32, &[&format!("-join={}", a.address())]));
-    b.restart();
-    wait_all_alive(&[&a, &b]);
-    send(&a, "elsewhere");
-    assert_handles(&b, &["elsewhere"]);
-    stop(&mut b, "INT");
-
-    b.set_gossip_port(first_port);
-    b.set_args(flags(KEY_32, &[]));
-    b.restart();
-    b.cli(&["join", &a.address()]).success();
-    send(&a, "back");
-    assert_handles(&b, &["elsewhere", "back"]);
-}
-
-#[test]
 fn an_agent_that_has_lost_its_key_starts_only_with_an_empty_snapshot_setting() {
     let mut agent = plain("a").start();
     stop(&mut agent, "INT");
@@ -320,22 +298,195 @@ fn a_drain_does_not_return_after_a_run_without_the_snapshot() {
 }
 
 #[test]
-fn a_return_to_an_earlier_port_repeats_no_event_and_fetches_the_missed_ones() {
+fn another_port_or_label_is_refused_until_one_start_has_named_the_snapshot() {
     let (a, mut b) = pair();
-    stop(&mut b, "INT");
-    let first_port = b.change_gossip_port();
-    b.set_args(flags(KEY_32, &[&format!("-join={}", a.address())]));
-    b.restart();
-    wait_all_alive(&[&a, &b]);
-    send(&a, "elsewhere");
-    assert_handles(&b, &["elsewhere"]);
+    let path = snapshot_path(&b);
+    let named = format!("-snapshot={}", path.display());
+    rotate(&a, KEY_32, KEY_24);
     stop(&mut b, "INT");
     send(&a, "missed");
 
-    b.set_gossip_port(first_port);
+    b.set_args(flags(KEY_32, &["-label=new"]));
+    assert_refused(&mut b, &named);
+    let first_port = b.change_gossip_port();
     b.set_args(flags(KEY_32, &[]));
+    assert_refused(&mut b, &named);
+
+    b.set_args(flags(KEY_32, &[&named]));
     b.restart();
-    assert_handles(&b, &["elsewhere", "missed"]);
+    assert_handles(&b, &["missed"]);
+    restart_with(&mut b, KEY_32, &[]);
+    assert_eq!((snapshot_path(&b), primary_key(&b)), (path, fingerprint(KEY_24)));
+
+    stop(&mut b, "INT");
+    let _second_port = b.set_gossip_port(first_port);
+    assert_refused(&mut b, &named);
+}
+
+#[track_caller]
+fn assert_refused(agent: &mut Agent, reason: &str) {
+    let exit = agent.try_restart().expect_err(reason);
+    assert!(exit.output.contains(reason), "{exit:?}");
+}
+
+/// A launcher that gives the agent this home, and these other variables, in place of the usual ones.
+fn at_home(home: &Path, variables: &[String]) -> Vec<String> {
+    let launcher = [
+        "env",
+        "-u",
+        "STATE_DIRECTORY",
+        "-u",
+        "XDG_STATE_HOME",
+        "-u",
+        "SUDO_USER",
+    ];
+    let mut launcher = launcher.map(str::to_owned).to_vec();
+    launcher.push(format!("HOME={}", home.display()));
+    launcher.extend_from_slice(variables);
+    launcher
+}
+
+#[test]
+fn a_unit_continues_the_snapshot_of_a_shell_and_a_shell_that_of_a_users_unit() {
+    for is_unit_first in [false, true] {
+        let home = tempfile::tempdir().unwrap();
+        let unit = format!("STATE_DIRECTORY={}/.local/state/unit", home.path().display());
+        let mut launchers = [at_home(home.path(), &[]), at_home(home.path(), &[unit])];
+        if is_unit_first {
+            launchers.reverse();
+        }
+
+        let mut agent = plain("a").launcher(&launchers[0]).start();
+        let path = snapshot_path(&agent);
+        rotate(&agent, KEY_32, KEY_24);
+        agent.set_launcher(&launchers[1]);
+        restart_with(&mut agent, KEY_32, &[]);
+        assert_eq!(
+            (snapshot_path(&agent), primary_key(&agent)),
+            (path, fingerprint(KEY_24))
+        );
+    }
+}
+
+#[test]
+fn a_third_agent_joins_with_the_first_key_until_the_others_have_been_configured_with_the_new_one() {
+    let home = tempfile::tempdir().unwrap();
+    let host = |name| plain(name).launcher(&at_home(home.path(), &[]));
+    let mut a = host("a").start();
+    rotate(&a, KEY_32, KEY_24);
+
+    let mut c = host("c").join(&a).start();
+    c.wait_for_log("The configured key has been replaced. Using the keyring of the snapshot");
+    restart_with(&mut a, KEY_24, &[]);
+    restart_with(&mut c, KEY_32, &[]);
+    wait_all_alive(&[&a, &c]);
+
+    restart_with(&mut c, KEY_24, &[]);
+    let exit = host("d").try_start().unwrap_err();
+    assert!(
+        exit.output.contains("the configured key has been replaced"),
+        "{exit:?}"
+    );
+}
+
+#[test]
+fn a_run_without_a_snapshot_has_the_rotated_key() {
+    let mut agent = plain("a").start();
+    rotate(&agent, KEY_32, KEY_24);
+    restart_with(&mut agent, KEY_32, &["-snapshot="]);
+    assert_eq!(primary_key(&agent), fingerprint(KEY_24));
+}
+
+#[test]
+fn the_plain_command_follows_a_run_with_another_snapshot() {
+    let mut agent = plain("a").start();
+    let default = snapshot_path(&agent);
+    stop(&mut agent, "TERM");
+    let copied = Command::new("cp")
+        .arg("-a")
+        .arg(&default)
+        .arg(agent.file("copy"))
+        .status();
+    assert!(copied.unwrap().success());
+
+    agent.set_args(flags(KEY_32, &["-snapshot=copy"]));
+    agent.restart();
+    rotate(&agent, KEY_32, KEY_24);
+    restart_with(&mut agent, KEY_32, &[]);
+    assert_eq!(primary_key(&agent), fingerprint(KEY_24));
+}
+
+#[test]
+fn a_locked_out_host_that_restarts_with_the_current_key_catches_up_and_then_refuses_the_old_one() {
+    for is_forgotten in [false, true] {
+        let (a, mut b) = pair();
+        let path = snapshot_path(&b);
+        stop(&mut b, "INT");
+        send(&a, "missed");
+        // The member then confirms by its install ID.
+        if is_forgotten {
+            a.cli(&["force-leave", "-prune", "b"]).success();
+            wait_for_statuses(&[&a], &[("a", "alive")]);
+        }
+        a.cli(&["keys", "rotate", "-skip-left", "-timeout=3s", KEY_24])
+            .success();
+
+        b.set_args(flags(KEY_24, &[]));
+        b.restart();
+        assert_eq!(snapshot_path(&b), path);
+        assert_handles(&b, &["missed"]);
+
+        stop(&mut b, "INT");
+        b.set_args(flags(KEY_32, &[]));
+        assert_refused(&mut b, "the configured key has been replaced");
+    }
+}
+
+#[test]
+fn a_second_cluster_with_a_fresh_key_at_the_same_addresses_inherits_nothing() {
+    let (mut a, mut b) = pair();
+    let path = snapshot_path(&b);
+    stop(&mut b, "TERM");
+    restart_with(&mut a, OTHER_KEY, &[]);
+
+    b.set_args(flags(OTHER_KEY, &[]));
+    b.restart();
+    assert_ne!(snapshot_path(&b), path);
+    wait_for_statuses(&[&a], &[("a", "alive")]);
+}
+
+#[test]
+#[ignore = "tools"]
+fn a_start_beside_ten_thousand_directories_reads_no_other_log() {
+    Tier::Tools.require();
+    let mut agent = plain("a").start();
+    let own = snapshot_path(&agent);
+    stop(&mut agent, "TERM");
+
+    let name = own.file_name().unwrap().to_str().unwrap();
+    let prefix = name.trim_end_matches(&fingerprint(KEY_32));
+    for number in 0..10_000 {
+        let other = own.with_file_name(format!("{prefix}{number:08x}"));
+        fs::create_dir(&other).unwrap();
+        // Half of the cards are those of Fyrd 0.2.0.
+        let mut card = serde_json::json!({"address": agent.address(), "label": ""});
+        if number % 2 == 0 {
+            card["node"] = "a".into();
+            card["keys"] = vec![format!("{number:08x}")].into();
+        }
+        fs::write(other.join(".binding"), card.to_string()).unwrap();
+        fs::hard_link(own.join("essence-1"), other.join("essence-1")).unwrap();
+    }
+
+    let strace = "strace -D -f --seccomp-bpf -o trace -e trace=openat";
+    agent.set_launcher(&strace.split(' ').map(str::to_owned).collect::<Vec<_>>());
+    agent.restart();
+    let trace = agent.read("trace");
+    let logs: Vec<&str> = trace.lines().filter(|line| line.contains("/essence-1")).collect();
+    assert!(
+        !logs.is_empty() && logs.iter().all(|line| line.contains(name)),
+        "{logs:#?}"
+    );
 }
 
 #[test]
@@ -388,15 +539,47 @@ fn an_agent_that_cannot_create_its_snapshot_refuses_new_keys_unless_told_otherwi
     }
 }
 
+/// Runs in a mount namespace, in which root has an empty home.
 #[test]
 #[ignore = "root"]
-fn root_stores_nothing_in_the_home_of_an_ordinary_user() {
-    let home = tempfile::tempdir().unwrap();
-    chown(home.path(), Some(1234), Some(1234)).unwrap();
-    let variable = format!("HOME={}", home.path().display());
-    let launcher = ["env", "-u", "STATE_DIRECTORY", "-u", "XDG_STATE_HOME", &variable];
+fn root_neither_writes_into_an_inherited_home_nor_takes_its_owners_snapshot() {
+    let [home, root_home] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let account = nix::unistd::User::from_uid(0.into()).unwrap().unwrap();
+    // The binary may lie below root's home.
+    fs::create_dir_all(account.dir.join(".local/state")).unwrap();
+    let mount = format!(
+        "mount --bind {} {}/.local/state && exec \"$@\"",
+        root_home.path().display(),
+        account.dir.display()
+    );
+    let mut launcher = ["unshare", "--mount", "sh", "-c", &mount, "sh"]
+        .map(str::to_owned)
+        .to_vec();
+    launcher.extend(at_home(home.path(), &[]));
 
-    let agent = plain("a").launcher(&launcher.map(str::to_owned)).start();
-    assert_refuses_new_keys(&agent);
-    assert_eq!(fs::read_dir(&home).unwrap().count(), 0);
+    let mut agent = plain("a").launcher(&launcher).start();
+    let path = snapshot_path(&agent);
+    stop(&mut agent, "TERM");
+    let given = Command::new("chown")
+        .args(["-R", "1234"])
+        .arg(home.path())
+        .status();
+    assert!(given.unwrap().success());
+    assert_refused(&mut agent, "belongs to another user");
+
+    fs::remove_dir_all(&path).unwrap();
+    agent.restart();
+    assert!(snapshot_path(&agent).starts_with(&account.dir));
+    assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 0);
+
+    // `XDG_STATE_HOME` below that home counts only if it is root's own.
+    fs::create_dir(home.path().join("roots")).unwrap();
+    for (name, is_used) in [("users", false), ("roots", true)] {
+        let state = home.path().join(name);
+        let variable = format!("XDG_STATE_HOME={}", state.display());
+        let agent = plain(name)
+            .launcher(&[&launcher[..], &[variable]].concat())
+            .start();
+        assert_eq!(snapshot_path(&agent).starts_with(&state), is_used, "{name}");
+    }
 }

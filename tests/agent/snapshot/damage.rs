@@ -97,11 +97,12 @@ fn a_full_disk_interrupts_only_the_snapshot() {
     assert!(!info.contains_key("reason"), "{info:?}");
 
     let started_at = Instant::now();
-    disk.shell("dd if=/dev/zero of=filler bs=4k");
     let payload = "x".repeat(400);
     let mut fired = 0;
     let info = eventually("the disk is full", TIMEOUT, || {
-        for _ in 0..20 {
+        for _ in 0..5 {
+            // The snapshot goes on recording in the space that it frees, until another program has taken that too.
+            disk.shell("cat /dev/zero >>filler");
             send_event(&peer, &format!("full{fired}"), &payload);
             fired += 1;
         }
@@ -150,6 +151,7 @@ fn a_full_disk_interrupts_only_the_snapshot() {
     });
 
     let before = event_time(&subject);
+    subject.flush_snapshot();
     subject.kill();
     let (events, members) = stored(&disk.external_path().join("snapshot"));
     for name in ["before", "full0", "meanwhile", "after"] {
@@ -176,6 +178,7 @@ fn an_agent_joins_although_its_disk_is_read_only_at_the_start() {
         time => Err(time.to_string()),
     });
 
+    subject.flush_snapshot();
     subject.kill();
     disk.shell(&format!("mount -o remount,ro {}", disk.path().display()))
         .success();

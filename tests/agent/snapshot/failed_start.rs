@@ -1,5 +1,6 @@
 //! A start that fails changes neither the snapshot nor the host key (docs/snapshot.md#a-failed-start).
 
+use std::assert_matches;
 use std::fs;
 use std::net::TcpListener;
 
@@ -116,7 +117,7 @@ fn a_failed_start_of_the_library_changes_no_byte_of_the_snapshot_or_host_key() {
     state.assert_unchanged();
 
     let failed = block_on(renamed().tag("large", "x".repeat(600)).start());
-    assert!(matches!(failed, Err(Error::Refused(_))));
+    assert_matches!(failed, Err(Error::Refused(_)));
     state.assert_unchanged();
 }
 

@@ -54,6 +54,7 @@ fn marks(ltime: u64) -> Marks {
 /// The event of this Lamport time.
 fn event_record(ltime: u64) -> Record {
     Record::Event(SeenEvent {
+        early_id: Default::default(),
         ltime: ltime - 1,
         place: 0,
         name: format!("event-{ltime}").into(),
@@ -70,8 +71,8 @@ async fn store(recorder: &mut Recorder, ltime: u64) -> bool {
     recorder.commit(Commit {
         number: ltime,
         marks: marks(ltime),
-        left: false,
         hurry: true,
+        ..Commit::default()
     });
     let output = tokio::time::timeout(TIMEOUT, async {
         loop {

@@ -19,7 +19,7 @@ fn builder(kind: Kind, name: &str) -> AgentBuilder {
     let builder = AgentBuilder::new(kind, name)
         .arg("-profile=local")
         .key(Some(KEY_32));
-    builder.arg("-event-handler=user=echo $SERF_USER_EVENT >>events")
+    builder.arg("-event-handler=user=[ $SERF_USER_EVENT = flush ] || echo $SERF_USER_EVENT >>events")
 }
 
 /// Two permanent members, and the one to migrate, which has no `-join`.
@@ -119,8 +119,8 @@ fn migrating_a_killed_serf_agent_to_fyrd_and_back_loses_and_repeats_no_event() {
             .unwrap()
             .contains("alive: ")
     );
-    // `info` answers once everything is stored. Otherwise the restart could repeat events.
-    migrant.info();
+    // Otherwise the restart could repeat events.
+    migrant.flush_snapshot();
     migrant.kill();
     s.cli(&["event", "e4"]).success();
     migrant.restart();
@@ -198,8 +198,7 @@ fn an_agent_without_peers_keeps_trying_to_rejoin() {
     a.cli(&["join", &b.address()]).success();
     wait_all_alive(&[&a, &b]);
 
-    // `info` answers once everything is stored.
-    a.info();
+    a.flush_snapshot();
     a.kill();
     b.kill();
 

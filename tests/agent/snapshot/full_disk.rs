@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use fyrd_core::node::StoreStatus;
 use fyrd_core::node::memory::{Commit, EventRole, InMemoryStore, Marks, Record, SeenEvent};
 use fyrd_core::time::Time;
+use fyrd_runtime::clock;
 use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 
 use crate::support::tier::unshare;
@@ -91,6 +92,7 @@ impl FakeDriver {
     fn record_event(&mut self) {
         self.ltime += 1;
         let event = SeenEvent {
+            early_id: Default::default(),
             ltime: self.ltime - 1,
             place: 0,
             name: "deploy".into(),
@@ -116,8 +118,8 @@ impl FakeDriver {
         self.recorder.commit(Commit {
             number: self.commits,
             marks: marks(self.ltime),
-            left: false,
             hurry: true,
+            ..Commit::default()
         });
     }
 
@@ -160,24 +162,34 @@ impl FakeDriver {
             .await;
     }
 
-    /// Records events until the disk fails.
-    async fn write_until_failure(&mut self) {
+    /// Records events until the disk has failed for good. `filler` takes the space that the snapshot frees.
+    async fn write_until_failure(&mut self, filler: &Path) {
         let until = Instant::now() + TIMEOUT;
-        while self.is_recording() {
+        loop {
             assert!(Instant::now() < until, "the disk takes everything");
+            fill(filler);
             self.record_event();
             let marks = marks(self.ltime);
             self.until("stored or failed", |driver| {
-                !driver.is_recording() || driver.durable().cover(&marks)
+                driver.has_failed_for_good() || driver.durable().cover(&marks)
             })
             .await;
+            if self.has_failed_for_good() {
+                return;
+            }
         }
+    }
+
+    /// True once the retry that follows a full disk at once has failed too.
+    fn has_failed_for_good(&self) -> bool {
+        let state = self.recorder.watch().status().state;
+        matches!(state, State::Degraded { since, .. } if clock::now().since(since) > Duration::from_secs(1))
     }
 }
 
 /// Fills the disk.
 fn fill(path: &Path) {
-    let mut file = File::create(path).unwrap();
+    let mut file = File::options().create(true).append(true).open(path).unwrap();
     while file.write_all(&[1; 4096]).is_ok() {}
 }
 
@@ -210,11 +222,14 @@ fn recording_resumes_when_the_disk_recovers() {
         driver.record_event();
         driver.wait_until_stored().await;
 
-        fill(&filler);
-        driver.write_until_failure().await;
+        driver.write_until_failure(&filler).await;
         assert_eq!(degraded_reason(&driver), "no space left on device");
         let durable = driver.durable();
         assert!(!durable.cover(&marks(driver.ltime)));
+
+        // The failure that has freed the reserve may count too.
+        let failures = driver.recorder.watch().status().failures;
+        assert!((1..=2).contains(&failures), "{failures}");
 
         // The disk turns read-only as well.
         let mount = disk.to_str().unwrap();
@@ -237,7 +252,7 @@ fn recording_resumes_when_the_disk_recovers() {
         driver.wait_until_stored().await;
         assert!(driver.is_recording());
         let status = driver.recorder.watch().status();
-        assert_eq!((status.state, status.failures), (State::Recording, 1));
+        assert_eq!((status.state, status.failures), (State::Recording, failures));
         for _ in 0..200 {
             driver.record_event();
             driver.wait_until_stored().await;
@@ -276,7 +291,7 @@ fn a_start_on_a_full_disk_loads_the_state_and_records_once_there_is_room() {
         fill(&filler);
         let mut driver = FakeDriver::open(&path);
         assert_eq!(driver.store.persisted_state(), before);
-        driver.write_until_failure().await;
+        driver.write_until_failure(&filler).await;
         fs::remove_file(&filler).unwrap();
         driver.wait_until_stored().await;
         driver.recorder.finish(TIMEOUT).await;
@@ -332,6 +347,7 @@ fn a_store_with_a_missing_or_damaged_log_is_read_on_a_full_disk() {
             if damage == "none" {
                 fs::remove_file(&log).unwrap();
             }
+            fs::remove_file(path.join(".reserve")).unwrap();
             fill(&filler);
 
             let mut next = FakeDriver::open(&path);

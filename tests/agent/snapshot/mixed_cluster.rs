@@ -85,8 +85,7 @@ impl Clocks {
     }
 }
 
-/// The clocks in `info`, once they are on disk. This polls, because `info` does not wait for a slow disk. The
-/// incarnation is not shown, and is 0.
+/// The clocks in `info`, once they are on disk. The incarnation is not shown, and is 0.
 fn flushed_clocks(agent: &Agent) -> Clocks {
     let info = eventually("all is stored", TIMEOUT, || {
         let info = agent.info();

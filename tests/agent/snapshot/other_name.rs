@@ -136,7 +136,7 @@ fn the_default_snapshot_follows_a_rename_with_the_key_and_repeats_no_event() {
     let path = snapshot_path(&b);
 
     restart_as(&mut b, "c");
-    assert!(!path.exists());
+    assert_eq!(snapshot_path(&b), path);
     assert_eq!(primary_key(&b), fingerprint(KEY_24));
     b.cli(&["join", &a.address()]).success();
     send(&a, "renamed");

@@ -135,6 +135,7 @@ fn persisted_state(peer: &Agent, seen: u64) -> PersistedState {
             member("lost", 1, MemberStatus::Failed, 3),
         ],
         events: vec![SeenEvent {
+            early_id: Default::default(),
             ltime: seen,
             place: 0,
             name: "e".into(),

@@ -1,5 +1,7 @@
 //! An agent syncs each change of its state before it makes the next one: a file after a write, and its directory after
 //! a rename, a removal or a `mkdir`. Unlike a power cut, a trace of the system calls shows this for any file system.
+//!
+//! The two copies of a stored keyring share the sync of their directory.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -95,8 +97,10 @@ fn stop(agent: &mut Agent) {
 /// The system calls that touch the agent's state, each with its last path argument.
 fn parse_syscalls<'t>(trace: &'t str, home: &Path) -> Vec<(&'t str, PathBuf)> {
     let call = Regex::new(r#"(write|sync|rename|unlink|mkdir)\w*\(.*[<"]([^<>",]+)[>"]"#).expect("a pattern");
-    // sled orders its own writes. The owner of the lock and a temporary file mean nothing after a power cut.
-    let exempt = Regex::new(r"/gen-\d+/|/owner\b|^unlink.*-a0").expect("a pattern");
+    // sled orders its own writes. The owner of the lock, the reserve, a probe and a temporary file mean nothing after a power cut.
+    // The list of retired keys is synced with the removal of a key.
+    let exempt = r#"/gen-\d+/|/owner\b|/\.reserve\b|^unlink.*-a0|\.retired-keys"|^write.*-a0.*, 1\) += 1$"#;
+    let exempt = Regex::new(exempt).expect("a pattern");
     let lines = trace.lines().filter(|line| !exempt.is_match(line));
     let calls = lines.filter_map(|line| Some(call.captures(line)?.extract().1));
     let calls = calls.map(|[name, path]| (name, home.join(path)));
@@ -109,10 +113,12 @@ fn parse_syscalls<'t>(trace: &'t str, home: &Path) -> Vec<(&'t str, PathBuf)> {
 fn check_thread(calls: &[(&str, PathBuf)]) -> Vec<String> {
     let mut changes = Vec::new();
     let mut unsynced: Option<&Path> = None;
+    let mut first_copy_in: Option<&Path> = None;
     for (name, path) in calls {
         let changed = match *name {
             "sync" => {
                 unsynced.take_if(|unsynced| unsynced == path);
+                first_copy_in.take_if(|directory| directory == path);
                 continue;
             }
             "write" => path,
@@ -124,9 +130,20 @@ fn check_thread(calls: &[(&str, PathBuf)]) -> Vec<String> {
             unsynced.is_none() || continues,
             "{unsynced:?} is not synced before {name} {path:?}: {calls:#?}"
         );
-        unsynced = Some(changed);
-        changes.push(format!("{name} {}", path.file_name().expect("a name").display()));
+
+        let change = format!("{name} {}", path.file_name().expect("a name").display());
+        let is_second_copy = change.contains(".keyring-2") || change.contains(".keyring-slots-2");
+        assert!(
+            first_copy_in.is_none() || is_second_copy,
+            "a first copy is not synced before {change}: {calls:#?}"
+        );
+        if ["rename .keyring-1", "rename .keyring-slots-1"].contains(&change.as_str()) {
+            first_copy_in = Some(changed);
+        } else {
+            unsynced = Some(changed);
+        }
+        changes.push(change);
     }
-    assert_eq!(unsynced, None, "never synced: {calls:#?}");
+    assert_eq!(unsynced.or(first_copy_in), None, "never synced: {calls:#?}");
     changes
 }

@@ -14,8 +14,8 @@ use crate::support::tier::Tier;
 use crate::support::{CommandOutput, Kind, TIMEOUT, eventually, run_in_parallel, until};
 use tempfile::TempDir;
 
-/// The timeout for an example's commands, long enough for a demo on a busy machine.
-const COMMAND_TIMEOUT_SECONDS: &str = "180";
+/// The timeout for an example's commands. It exceeds the sum of a demo's own deadlines, which say what has failed.
+const COMMAND_TIMEOUT_SECONDS: &str = "600";
 
 /// Enough requests for round robin to reach every server.
 const REQUESTS: usize = 20;

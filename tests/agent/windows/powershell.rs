@@ -1,7 +1,7 @@
 //! The quick start, with the arguments that the Windows binary gets from PowerShell if nothing is quoted.
 
 use crate::support::wine::Wine;
-use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, until, wait_all_alive};
+use crate::support::{AgentBuilder, KEY_16, KEY_32, Kind, until, wait_all_alive};
 
 #[test]
 #[ignore = "wine"]
@@ -37,9 +37,8 @@ fn unquoted_flags_form_an_encrypted_cluster_that_survives_a_rotation_and_a_power
     for (step, key) in [("install", KEY_16), ("use", KEY_16), ("remove", KEY_32)] {
         wine.run(&split(&format!("keys {step} {rpc} {key}"))).success();
     }
-    until("the snapshots are up to date", || {
-        [&l2, &w1].into_iter().all(is_flushed)
-    });
+    l2.flush_snapshot();
+    w1.flush_snapshot();
     seed.kill();
     l2.kill();
     wine.crash(&mut w1);
@@ -109,10 +108,4 @@ fn split(line: &str) -> Vec<&str> {
         }
     }
     words
-}
-
-/// True if the snapshot has the last query, and so the members that joined before it.
-fn is_flushed(agent: &Agent) -> bool {
-    let info = agent.info();
-    info["snapshot"]["query_time"] == info["serf"]["query_time"]
 }

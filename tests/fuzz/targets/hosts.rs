@@ -249,6 +249,9 @@ impl Follower {
             let input = match output {
                 None => return answer,
                 Some(Output::Keys(rotation::Output::Save { .. })) => rotation::Input::Saved(Ok(())),
+                Some(Output::Keys(rotation::Output::CheckStorage)) => {
+                    rotation::Input::Storage(fyrd_core::serf::keyring::Storage::Durable)
+                }
                 Some(Output::Keys(rotation::Output::Job { id, job })) => {
                     let result = match job {
                         Job::Open { context, sealed, .. } => {
@@ -320,7 +323,12 @@ impl Host {
                 has_foreign_snapshot: false,
                 former_names: &[],
             };
-            let hosts = HostKeys::open(&path, identity, &driver).expect("a host key");
+            let hosts = HostKeys::open(
+                &fyrd_runtime::keys::HostKeyFiles::beside(&path),
+                identity,
+                &driver,
+            )
+            .expect("a host key");
             let host = Host {
                 driver,
                 hosts,

@@ -138,6 +138,7 @@ pub fn member_list(hosts: Range<u8>, ranges: &[u8]) -> Vec<u8> {
         vsn: &[1, 5, 2, 2, 5, 5],
     });
     let events = vec![RingEvent {
+        early_id: 0,
         name: "deploy",
         payload: b"1",
         sender: "n0",
@@ -219,6 +220,7 @@ impl Bench {
             return;
         };
         let event = SerfMessage::UserEvent(UserEvent {
+            early_id: 0,
             ltime: ltime.into(),
             name: "deploy",
             payload: &payload[..payload.len().min(512)],

@@ -2,10 +2,9 @@
 
 use fyrd_core::wire::{
     COMPOUND_BODIES_MAX, DATAGRAM_PLAIN_MAX, DecodeError, Filter, Message, PUSH_PULL_NODES_MAX, PushPull,
-    QUERY_FILTERS_MAX, RING_EVENTS_MAX, RotationRequest, STREAM_INFLATE_FLOOR, STREAM_INFLATE_RATIO_MAX,
-    STREAM_MESSAGE_MAX, Scratch, SerfMessage, StreamDecoder, StreamMessage, StreamPrefix, TAGS_MAX,
-    WireCoordinate, decode_datagram, decode_stream, decode_tags, encode_compound, encode_tags,
-    finish_datagram, finish_stream, put_label, split_label,
+    QUERY_FILTERS_MAX, RING_EVENTS_MAX, RotationRequest, STREAM_MESSAGE_MAX, Scratch, SerfMessage,
+    StreamDecoder, StreamMessage, StreamPrefix, TAGS_MAX, WireCoordinate, decode_datagram, decode_stream,
+    decode_tags, encode_compound, encode_tags, finish_datagram, finish_stream, put_label, split_label,
 };
 use fyrd_keys::packet::stream_block_len;
 use fyrd_keys::{Cipher, Key, Keyring, MAX_STREAM_BLOCK, NONCE_LEN, STREAM_HEADER_LEN};
@@ -138,13 +137,12 @@ pub fn stream(input: &[u8]) {
         assert_eq!(whole_end, pieces_end, "how it ends depends on the pieces");
         assert_eq!(whole, pieces, "what it says depends on the pieces");
         if let Ok(message) = &whole {
-            check_stream_message(message, input, limit);
+            check_stream_message(message, limit);
         }
     }
     let mut scratch = Vec::new();
     let _ = decode_stream(input, &mut scratch, STREAM_MESSAGE_MAX);
-    let most = STREAM_INFLATE_FLOOR.max(STREAM_INFLATE_RATIO_MAX * input.len());
-    assert!(scratch.capacity() <= 2 * most);
+    assert!(scratch.capacity() <= 2 * STREAM_MESSAGE_MAX);
 }
 
 /// A decoder that got pieces with these ends until it had enough, and what it said last.
@@ -164,12 +162,11 @@ fn fed(input: &[u8], ends: &[usize], limit: usize) -> (StreamDecoder, Result<boo
     (decoder, state)
 }
 
-fn check_stream_message(message: &StreamMessage<'_>, input: &[u8], limit: usize) {
+fn check_stream_message(message: &StreamMessage<'_>, limit: usize) {
     let mut sent = message.clone();
     if let StreamMessage::PushPull(state) = &mut sent {
         // A node takes several bytes, compressed or not.
-        let most = limit.min(STREAM_INFLATE_FLOOR.max(STREAM_INFLATE_RATIO_MAX * input.len()));
-        assert!(state.nodes.len() as u64 + state.refused.count <= most.min(PUSH_PULL_NODES_MAX) as u64);
+        assert!(state.nodes.len() as u64 + state.refused.count <= limit.min(PUSH_PULL_NODES_MAX) as u64);
         serf_message(state.user_state);
         // Nodes that were left out are not sent on.
         state.refused = PushPull::default().refused;

@@ -239,7 +239,7 @@ pub fn parse_leading(command: Command, words: &[OsString]) -> Result<Flags, Flag
     let mut given = Vec::new();
     let mut rest = words.iter();
     while let Some(text) = rest.as_slice().first().and_then(|word| flag_text(word)) {
-        let word = rest.next().map(|word| word.to_string_lossy()).unwrap_or_default();
+        let word = rest.next().map_or_default(|word| word.to_string_lossy());
         if text.is_empty() {
             break;
         }

@@ -103,7 +103,7 @@ pub fn convert(source: &Source, moved: &Options) -> Result<ConfigFiles, Problem>
 /// The name of a file's copy, unless it has to be renamed.
 fn default_copy_name(path: &str) -> String {
     let name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
-    format!("{}.json", name.strip_suffix(".json").unwrap_or(&name))
+    format!("{}.json", name.trim_suffix(".json"))
 }
 
 /// Names for the copies that sort in the order of `files`, and before the flags.

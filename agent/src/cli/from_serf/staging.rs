@@ -88,7 +88,7 @@ impl Staging {
 pub fn commit(stagings: &[Staging]) -> Result<Vec<String>, Problem> {
     let run = format!(
         "{}.{}",
-        chrono::Local::now().format("%Y%m%d-%H%M%S"),
+        jiff::ZonedDateTime::now().strftime("%Y%m%d-%H%M%S"),
         std::process::id()
     );
     let mut renames = Vec::new();

@@ -210,7 +210,7 @@ fn call(path: &str, interface: &str, method: &str, argument: &str) -> Result<Val
         .map_err(|error| failed(&format!("busctl: {}", go::os_error(&error))))?;
     let reply = serde_json::from_slice::<Value>(&Zeroizing::new(output.stdout));
     let mut reply = reply.map_err(|_| failed(String::from_utf8_lossy(&output.stderr).trim()))?;
-    Ok(reply.pointer_mut("/data/0").map(Value::take).unwrap_or_default())
+    Ok(reply.pointer_mut("/data/0").map_or_default(Value::take))
 }
 
 fn strings(list: &Value) -> impl Iterator<Item = &str> {

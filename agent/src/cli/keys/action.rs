@@ -6,26 +6,25 @@
 use std::ffi::OsString;
 use std::path::Path;
 
+use fyrd_core::rotation::Verb;
 use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
 use super::definition::{define, subcommand_flags};
-use super::messages::{INSTALL_MESSAGES, LIST_MESSAGES, OperationMessages, REMOVE_MESSAGES, USE_MESSAGES};
+use super::messages::{INSTALL_MESSAGES, OperationMessages, REMOVE_MESSAGES, USE_MESSAGES};
 use super::rotate::{self, offline, without};
 use super::{here, hosts, recover};
 use crate::cli::flags::{self, Flags};
 use crate::cli::output::format::Format;
 use crate::cli::output::key_file;
 use crate::cli::{BadSubcommand, Failure, rpc};
-use crate::rpc::client::KeyOperation;
 use crate::rpc::types::{HostsRequest, OwnKeysRequest};
 
 /// The operation that a `keys` command line requests.
 pub(super) enum Action {
-    /// `-install`, `-use`, `-remove` or `-list`.
-    SerfFlag(KeyOperation, OperationMessages),
-    /// The subcommand `install`, `use` or `remove` on all members, with a key or its fingerprint.
-    Change(KeyChange, Zeroizing<String>),
+    /// `-list`.
+    SerfList,
+    Change(KeyChange),
     List {
         json: bool,
     },
@@ -46,20 +45,21 @@ pub(super) enum Action {
     LocalKeyring(OwnKeysRequest),
 }
 
-/// The subcommands that change the keyrings of all members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeyChange {
-    Install,
-    Use,
-    Remove,
+/// `install`, `use` or `remove` on all members.
+pub(super) struct KeyChange {
+    pub verb: Verb,
+    /// A key, or the fingerprint of one.
+    pub key: Zeroizing<String>,
+    /// True for the flags `-install`, `-use` and `-remove`.
+    pub is_serf_form: bool,
 }
 
 impl KeyChange {
-    pub fn messages(self) -> &'static OperationMessages {
-        match self {
-            KeyChange::Install => &INSTALL_MESSAGES,
-            KeyChange::Use => &USE_MESSAGES,
-            KeyChange::Remove => &REMOVE_MESSAGES,
+    pub fn messages(&self) -> &'static OperationMessages {
+        match self.verb {
+            Verb::Install => &INSTALL_MESSAGES,
+            Verb::Use => &USE_MESSAGES,
+            Verb::Remove => &REMOVE_MESSAGES,
         }
     }
 }
@@ -91,10 +91,10 @@ impl Action {
             }
             _ if locks_out && !is_rotation => return usage_error(WITHOUT_USAGE_ERROR),
             Some(_) if is_here => return usage_error(HERE_USAGE_ERROR),
-            Some((operation, _)) if conflicts_with_subcommand(&words, &operation) => {
+            Some(action) if conflicts_with_subcommand(&words, &action) => {
                 return usage_error(CONFLICTING_FORMS_ERROR);
             }
-            Some((operation, wording)) => Action::SerfFlag(operation, wording),
+            Some(action) => action,
             None if is_here && is_json(&flags)? => return usage_error("-format cannot be used with -here."),
             None if is_here => Action::LocalKeyring(here::read_request(&words)?),
             None => Action::from_subcommand(&words, &flags)?,
@@ -105,11 +105,11 @@ impl Action {
     /// The names of the flags on the command line that have no effect on this action.
     pub fn ignored_flags(&self, flags: &Flags) -> Vec<String> {
         let accepted: &[&str] = match self {
-            Action::SerfFlag(KeyOperation::Install(_) | KeyOperation::Use(_), _) => &["force"],
-            Action::SerfFlag(KeyOperation::Remove(_), _) => &["force", "timeout"],
-            Action::Change(KeyChange::Install, _) => &["force"],
-            Action::Change(KeyChange::Use, _) => &["force", "timeout", "skip-left"],
-            Action::Change(KeyChange::Remove, _) => &["force", "timeout"],
+            Action::Change(change) => match (change.verb, change.is_serf_form) {
+                (Verb::Install, _) | (Verb::Use, true) => &["force"],
+                (Verb::Use, false) => &["force", "timeout", "skip-left"],
+                (Verb::Remove, _) => &["force", "timeout"],
+            },
             Action::List { .. } => &["format", "print"],
             Action::Export { .. } => &["out"],
             Action::Recover(_) => &["force"],
@@ -117,7 +117,7 @@ impl Action {
             Action::RotateWithout(_) => &["cipher", "print", "timeout", "without", "since", "trust"],
             Action::HostKeys { .. } => &["format"],
             Action::LocalKeyring(_) => &["here"],
-            Action::SerfFlag(..) => &[],
+            Action::SerfList => &[],
         };
         subcommand_flags()
             .map(|flag| flag.get_id().to_string())
@@ -129,11 +129,7 @@ impl Action {
     pub fn has_file_as_key(&self) -> bool {
         let is_file = |text: &str| Key::parse(text).is_err() && Path::new(text).is_file();
         match self {
-            Action::SerfFlag(
-                KeyOperation::Install(key) | KeyOperation::Use(key) | KeyOperation::Remove(key),
-                _,
-            )
-            | Action::Change(_, key) => is_file(key),
+            Action::Change(change) => is_file(&change.key),
             Action::Rotate(options) => options.new.iter().chain(&options.old).any(|key| is_file(key)),
             Action::LocalKeyring(request) => is_file(&request.key),
             _ => false,
@@ -159,6 +155,13 @@ impl Action {
             return usage_error(OFFLINE_USAGE_ERROR);
         }
 
+        let change = |verb, key| {
+            Action::Change(KeyChange {
+                verb,
+                key,
+                is_serf_form: false,
+            })
+        };
         match (verb, key, without::Options::from_flags(flags)?) {
             ("list", ..) if words.len() > 1 => usage_error("list takes no key."),
             ("export", ..) if words.len() > 1 => usage_error(EXPORT_USAGE_ERROR),
@@ -177,32 +180,27 @@ impl Action {
             (.., Some(_)) => usage_error(WITHOUT_USAGE_ERROR),
             (_, None, _) => usage_error("A key must be specified."),
             _ if is_json(flags)? => usage_error(FORMAT_USAGE_ERROR),
-            ("install", Some(key), _) => Ok(Action::Change(KeyChange::Install, key)),
-            ("use", Some(key), _) => Ok(Action::Change(KeyChange::Use, key)),
-            ("remove", Some(key), _) => Ok(Action::Change(KeyChange::Remove, key)),
+            ("install", Some(key), _) => Ok(change(Verb::Install, key)),
+            ("use", Some(key), _) => Ok(change(Verb::Use, key)),
+            ("remove", Some(key), _) => Ok(change(Verb::Remove, key)),
             _ => Err(BadSubcommand::of(words.first(), SUBCOMMANDS)),
         }
     }
 }
 
 /// The operation that the flags of Serf's form ask for, if any. A flag with an empty value counts as not given.
-fn serf_operation(flags: &Flags) -> Result<Option<(KeyOperation, OperationMessages)>, Failure> {
-    let key = |name| {
-        flags
-            .string(name)
-            .filter(|key| !key.is_empty())
-            .map(|key| Zeroizing::new(key.to_owned()))
-    };
-
+fn serf_operation(flags: &Flags) -> Result<Option<Action>, Failure> {
     let mut chosen = Vec::new();
-    chosen.extend(key("install").map(|key| (KeyOperation::Install(key), INSTALL_MESSAGES)));
-    chosen.extend(key("use").map(|key| (KeyOperation::Use(key), USE_MESSAGES)));
-    chosen.extend(key("remove").map(|key| (KeyOperation::Remove(key), REMOVE_MESSAGES)));
-    chosen.extend(
-        flags
-            .is_set("list")
-            .then_some((KeyOperation::List, LIST_MESSAGES)),
-    );
+    for verb in [Verb::Install, Verb::Use, Verb::Remove] {
+        if let Some(key) = flags.string(verb.as_str()).filter(|key| !key.is_empty()) {
+            chosen.push(Action::Change(KeyChange {
+                verb,
+                key: Zeroizing::new(key.to_owned()),
+                is_serf_form: true,
+            }));
+        }
+    }
+    chosen.extend(flags.is_set("list").then_some(Action::SerfList));
 
     if chosen.len() > 1 {
         return Err(Failure::error(
@@ -213,11 +211,9 @@ fn serf_operation(flags: &Flags) -> Result<Option<(KeyOperation, OperationMessag
 }
 
 /// True if a subcommand names another operation or another key than Serf's flag does.
-fn conflicts_with_subcommand(words: &[OsString], operation: &KeyOperation) -> bool {
-    let same = match operation {
-        KeyOperation::Install(key) => ["install", key],
-        KeyOperation::Use(key) => ["use", key],
-        KeyOperation::Remove(key) => ["remove", key],
+fn conflicts_with_subcommand(words: &[OsString], action: &Action) -> bool {
+    let same = match action {
+        Action::Change(change) => [change.verb.as_str(), &change.key],
         _ => ["list", ""],
     };
     subcommand(words).is_some() && words.iter().zip(same).any(|(word, same)| word != same)
@@ -266,7 +262,14 @@ mod tests {
     fn serf_compatible_syntax_requires_exactly_one_operation_flag() {
         assert!(matches!(
             parse("-use=abc -install="),
-            Ok((Action::SerfFlag(KeyOperation::Use(_), _), _))
+            Ok((
+                Action::Change(KeyChange {
+                    verb: Verb::Use,
+                    is_serf_form: true,
+                    ..
+                }),
+                _
+            ))
         ));
         for line in ["", "-install=", "-list=false"] {
             assert_eq!(parse(line).err(), Some(Failure::Usage(None)));
@@ -286,13 +289,13 @@ mod tests {
             let (action, flags) = parse(line).unwrap();
             assert!(flags.duration("timeout").is_some(), "{line}");
             assert!(
-                matches!(action, Action::Change(KeyChange::Use, key) if *key == "abc"),
+                matches!(action, Action::Change(KeyChange { verb: Verb::Use, key, .. }) if *key == "abc"),
                 "{line}"
             );
         }
 
         assert!(matches!(parse("-list junk"), Err(Failure::Error(_))));
-        assert!(matches!(parse("junk -list"), Ok((Action::SerfFlag(..), _))));
+        assert!(matches!(parse("junk -list"), Ok((Action::SerfList, _))));
         assert!(matches!(
             parse("rotate -nosuch"),
             Err(Failure::Flags(FlagError::Unknown(_)))

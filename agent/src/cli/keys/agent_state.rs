@@ -13,7 +13,7 @@ pub(super) async fn require_encryption(client: &mut Client) -> Result<(), Failur
     match stats::ENCRYPTED.get(&stats) {
         Some("false") => Err(Failure::error(
             "Error rotating key: encryption is not enabled on this agent, or not fully. To turn it on without \
-             downtime, see docs/keys.md#encrypt-an-existing-cluster",
+             downtime, see docs/encryption.md#encrypt-an-existing-cluster",
         )),
         _ => Ok(()),
     }

@@ -19,7 +19,7 @@ pub fn define() -> Command {
              encrypts. Run 'fyrd keys SUBCOMMAND -help' for a subcommand's options and examples.\n\n\
              {}\n\n\
              Put a new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' \
-             has succeeded. An agent that restarts with it earlier has only that key, and is isolated \
+             has succeeded. An agent that restarts with it earlier encrypts with it, and may be isolated \
              until the others use it too.\n\n\
              To replace a stolen key over SSH instead of gossip, use -here, which applies only to the local \
              agent. The agent needs a keyring file or a snapshot. Finish each step on all hosts before you start \
@@ -85,7 +85,7 @@ fn serf_flags() -> [Arg; 4] {
             "use",
             "<key>",
             "Like 'use', with Serf's output, but never waits for rebooting members, and does not stop for \
-             those that have left.",
+             Serf members that have left.",
         ),
         flags::string(
             "remove",

@@ -113,7 +113,8 @@ fn primary_key(survey: &Survey, excused_count: i64) -> Result<&Key, ExportError>
 #[derive(Debug, thiserror::Error)]
 enum ExportError {
     #[error(
-        "encryption is not enabled on this agent, or not fully. See docs/keys.md#encrypt-an-existing-cluster"
+        "encryption is not enabled on this agent, or not fully. See \
+         docs/encryption.md#encrypt-an-existing-cluster"
     )]
     NotEncrypted,
     #[error("{0}, so a rotation is unfinished. 'fyrd keys list' shows how to finish or cancel it")]

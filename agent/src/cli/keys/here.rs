@@ -154,6 +154,8 @@ fn print_keyring(terminal: &mut Terminal<'_>, keys: &[OwnKeyReport]) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
@@ -169,10 +171,7 @@ mod tests {
     fn install_takes_the_key_only_from_standard_input() {
         let request = request_for(&["install"]).unwrap();
         assert_eq!((request.change.as_str(), request.key.as_str()), ("install", KEY));
-        assert!(matches!(
-            request_for(&["install", KEY]),
-            Err(Failure::Usage(Some(_)))
-        ));
+        assert_matches!(request_for(&["install", KEY]), Err(Failure::Usage(Some(_))));
         assert_eq!(request_for(&["use"]).unwrap().key.as_str(), "");
         assert_eq!(
             request_for(&["use", "12ab34cd"]).unwrap().key.as_str(),
@@ -180,7 +179,7 @@ mod tests {
         );
         assert_eq!(request_for(&["remove"]).unwrap().change, "remove");
         assert_eq!(request_for(&["remove", "12ab34cd"]).unwrap().change, "withdraw");
-        assert!(matches!(request_for(&["rotate"]), Err(Failure::Word(_))));
+        assert_matches!(request_for(&["rotate"]), Err(Failure::Word(_)));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use fyrd_runtime::host_keys::Exclusion;
 
 /// How many days ago a theft is assumed to have happened if `-since` is not given. A host whose key was first
 /// seen since then may belong to the thief.
-const DEFAULT_DAYS_SINCE_THEFT: u64 = 7;
+const DEFAULT_DAYS_SINCE_THEFT: i64 = 7;
 
 /// Parses `hosts`, `trust`, `renew` or `token` with its arguments. Returns `None` for any other subcommand.
 pub(super) fn parse_request(words: &[OsString]) -> Result<Option<HostsRequest>, Failure> {
@@ -132,7 +132,8 @@ pub(super) async fn print_revocations(terminal: &mut Terminal<'_>, client: &mut 
 
 /// The default for `-since`, the assumed date of the theft, as YYYY-MM-DD.
 pub(super) fn default_since() -> String {
-    (chrono::Utc::now().date_naive() - chrono::Days::new(DEFAULT_DAYS_SINCE_THEFT)).to_string()
+    let theft = jiff::Timestamp::now() - jiff::SignedDuration::from_hours(24 * DEFAULT_DAYS_SINCE_THEFT);
+    theft.strftime("%F").to_string()
 }
 
 fn table_row(host: &HostReport) -> Vec<String> {
@@ -264,6 +265,8 @@ impl<'a> RotationReadiness<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -283,7 +286,7 @@ mod tests {
             &["renew", "a"],
             &["token"],
         ] {
-            assert!(matches!(read(wrong), Err(Failure::Usage(Some(_)))), "{wrong:?}");
+            assert_matches!(read(wrong), Err(Failure::Usage(Some(_))), "{wrong:?}");
         }
     }
 }

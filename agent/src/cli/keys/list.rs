@@ -8,7 +8,7 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::messages::LIST_MESSAGES;
-use super::request::{self, run_or_show_partial_keys};
+use super::request::{self, list_or_show_partial_keys};
 use super::survey::is_absent;
 use super::{held_back, lockout_warnings};
 use crate::cli::output::table;
@@ -27,8 +27,7 @@ pub(super) async fn list_as_text(
     let show = |terminal: &mut Terminal<'_>, response: &KeyResponse| {
         print_fingerprints(terminal, response, reveals_keys)
     };
-    let mut response =
-        run_or_show_partial_keys(terminal, client, KeyOperation::List, &LIST_MESSAGES, show).await?;
+    let mut response = list_or_show_partial_keys(terminal, client, show).await?;
 
     terminal.line(format!("==> {}", LIST_MESSAGES.success));
     show(terminal, &response);
@@ -42,6 +41,26 @@ pub(super) async fn list_as_text(
     }
     let printed = print_absent_members(terminal, client).await;
     printed.map_err(rpc::failed(LIST_MESSAGES.failure))
+}
+
+/// Runs `-list`, which prints the keys themselves, as Serf does.
+pub(super) async fn list_like_serf(terminal: &mut Terminal<'_>, client: &mut Client) -> Result<(), Failure> {
+    terminal.line(format!("==> {}", LIST_MESSAGES.start));
+    let response = list_or_show_partial_keys(terminal, client, print_keys).await?;
+    terminal.line(format!("==> {}", LIST_MESSAGES.success));
+    print_keys(terminal, &response);
+    Ok(())
+}
+
+fn print_keys(terminal: &mut Terminal<'_>, response: &KeyResponse) {
+    if let Some(keys) = &response.keys {
+        let nodes = response.num_nodes;
+        let rows: Vec<Zeroizing<String>> = keys
+            .iter()
+            .map(|(key, count)| Zeroizing::new(format!("{} | [{count}/{nodes}]", key.as_str())))
+            .collect();
+        print_table(terminal, &rows);
+    }
 }
 
 /// The output of `keys list -format=json`.
@@ -175,7 +194,7 @@ fn print_fingerprints(terminal: &mut Terminal<'_>, response: &KeyResponse, revea
     print_table(terminal, &rows);
 }
 
-pub(super) fn print_table(terminal: &mut Terminal<'_>, rows: &[Zeroizing<String>]) {
+fn print_table(terminal: &mut Terminal<'_>, rows: &[Zeroizing<String>]) {
     let rows: Vec<&str> = rows.iter().map(|row| row.as_str()).collect();
     terminal.line("");
     terminal.line(Zeroizing::new(table::columns(&rows)).as_str());

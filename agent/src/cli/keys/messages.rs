@@ -29,7 +29,9 @@ pub(super) const REMOVE_MESSAGES: OperationMessages = OperationMessages {
     start: "Removing key on all members...",
     success: "Successfully removed key!",
     failure: "Error removing key",
-    if_missed: Some("Repeat this command after they return, or they keep the removed key."),
+    if_missed: Some(
+        "Fyrd drops the removed key within minutes of its return. For Serf and older versions, repeat this command then.",
+    ),
 };
 
 pub(super) const LIST_MESSAGES: OperationMessages = OperationMessages {
@@ -38,6 +40,3 @@ pub(super) const LIST_MESSAGES: OperationMessages = OperationMessages {
     failure: "Failed to gather member keys",
     if_missed: None,
 };
-
-/// The reason to refuse a new primary key while members that have left stay off.
-pub(super) const LEFT_MEMBERS_ERROR: &str = "members that have left would be locked out";

@@ -22,18 +22,15 @@ mod held_back;
 mod here;
 mod hosts;
 mod list;
-mod lockout_checks;
 mod lockout_warnings;
 mod messages;
-mod missed_switch;
 mod names;
 mod progress;
 mod recover;
-mod refusals;
 mod rejoin_wait;
 mod request;
 mod rotate;
-mod serf_form;
+mod serf_agent;
 mod subcommands;
 mod survey;
 mod unsaved;
@@ -44,8 +41,7 @@ use super::{Failure, Terminal, rpc};
 use action::Action;
 use change::change_keys;
 pub(super) use definition::define;
-use list::{list_as_json, list_as_text};
-use serf_form::run_serf_form;
+use list::{list_as_json, list_as_text, list_like_serf};
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let parsed = Action::parse(words);
@@ -62,7 +58,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         terminal.help(&format!("Warning: -{flag} has no effect on this command\n"));
     }
 
-    rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+    rpc::with_trusted_agent(&flags, terminal, async |terminal, mut client| {
         let client = &mut client;
         if !matches!(action, Action::LocalKeyring(_) | Action::Recover(_)) {
             rpc::warn_if_list_incomplete(terminal, client).await;
@@ -70,10 +66,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 
         let has_file_as_key = action.has_file_as_key();
         let result = match action {
-            Action::SerfFlag(operation, wording) => {
-                run_serf_form(terminal, client, operation, &wording, &flags).await
-            }
-            Action::Change(verb, key) => change_keys(terminal, client, verb, &key, &flags).await,
+            Action::SerfList => list_like_serf(terminal, client).await,
+            Action::Change(change) => change_keys(terminal, client, &change, &flags).await,
             Action::List { json: true } => list_as_json(terminal, client, flags.is_set("print")).await,
             Action::List { json: false } => list_as_text(terminal, client, flags.is_set("print")).await,
             Action::Export { path } => export::run(terminal, client, path.as_deref()).await,

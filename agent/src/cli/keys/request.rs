@@ -1,6 +1,6 @@
 //! Sends one key operation to all members, and reports those that refuse it or do not answer.
 
-use super::messages::OperationMessages;
+use super::messages::{LIST_MESSAGES, OperationMessages};
 use super::survey::Survey;
 use super::{held_back, lockout_warnings};
 use crate::cli::output::progress::Progress;
@@ -9,31 +9,18 @@ use crate::cli::{Failure, Terminal, rpc};
 use crate::rpc::client::{Client, ClientError, KeyOperation};
 use crate::rpc::types::KeyResponse;
 
-/// Performs the operation on all members. Fails unless all of them confirm it.
-pub(super) async fn run_on_all_members(
+/// Lists the keys of all members. Fails unless all of them answer; on a terminal, `show` then prints the keys of those that
+/// have. A script could mistake these for the complete list.
+pub(super) async fn list_or_show_partial_keys(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
-    operation: KeyOperation,
-    messages: &OperationMessages,
-) -> Result<KeyResponse, Failure> {
-    run_or_show_partial_keys(terminal, client, operation, messages, |_, _| {}).await
-}
-
-/// Like [`run_on_all_members`], but if a listing fails, `show` prints the keys of the members that have
-/// answered. That happens only on a terminal, because a script could mistake them for the complete list.
-pub(super) async fn run_or_show_partial_keys(
-    terminal: &mut Terminal<'_>,
-    client: &mut Client,
-    operation: KeyOperation,
-    messages: &OperationMessages,
     show: impl FnOnce(&mut Terminal<'_>, &KeyResponse),
 ) -> Result<KeyResponse, Failure> {
-    let can_lock_out = operation.can_lock_out();
-    let (mut response, error) = send_with_progress(terminal, client, operation)
+    let (response, error) = send_with_progress(terminal, client, KeyOperation::List)
         .await
         .map_err(|error| {
             terminal.line("");
-            rpc::failed(messages.failure)(error)
+            rpc::failed(LIST_MESSAGES.failure)(error)
         })?;
     if error.is_empty() {
         return Ok(response);
@@ -43,6 +30,18 @@ pub(super) async fn run_or_show_partial_keys(
         terminal.line("==> Keys of the members that answered:");
         show(terminal, &response);
     }
+    Err(report_failure(terminal, client, response, error, false, &LIST_MESSAGES).await)
+}
+
+/// Prints the members that have refused an operation or have not answered, and returns the command's failure.
+pub(super) async fn report_failure(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    mut response: KeyResponse,
+    error: String,
+    can_lock_out: bool,
+    messages: &OperationMessages,
+) -> Failure {
     held_back::print_held_back_keys(
         terminal,
         &held_back::extract_from_messages(&mut response.messages),
@@ -64,7 +63,7 @@ pub(super) async fn run_or_show_partial_keys(
     } else {
         lockout_warnings::warn_if_unanswered(terminal, client, &response).await;
     }
-    Err(rpc::failed(messages.failure)(ClientError::Refused(error)))
+    rpc::failed(messages.failure)(ClientError::Refused(error))
 }
 
 /// Sends the operation with [`Client::keys`], and shows a progress line while it waits.
@@ -92,4 +91,4 @@ pub(super) async fn list_member_keys(
 }
 
 const LIST_PROGRESS_TEXT: &str = "Waiting for all members to list their keys";
-const CHANGE_PROGRESS_TEXT: &str = "Waiting for all members to confirm the change";
+pub(super) const CHANGE_PROGRESS_TEXT: &str = "Waiting for all members to confirm the change";

@@ -260,7 +260,7 @@ pub(super) fn rotation_flags() -> [Arg; 6] {
             "<duration>",
             "Do not wait for failed members. If they return within this time, such as 336h, they fetch the \
              new key automatically. Hosts that return later need the recovery tokens that the command \
-             prints. Requires agents with -keyring-file.",
+             prints. Requires agents with a snapshot or a keyring file.",
         ),
         flags::list(
             "without",
@@ -309,9 +309,9 @@ const CONFIRMATION: &str =
     "The command fails unless every live member confirms the change. It is safe to run it again.";
 
 const MEMBER_DOWN: &str =
-    "If a member is down, the command may wait for it or stop; see docs/keys.md#rotation-problems.";
+    "If a member is down, the command may wait for it or stop; see docs/keys.md#a-host-is-off.";
 
 const PERSISTENCE: &str = "An agent needs a keyring file or a snapshot to keep the change across restarts. The \
     command warns about members that would lose it.";
 
-const HOST_KEYS: &str = "Host keys require agents with -keyring-file.";
+const HOST_KEYS: &str = "Host keys require agents with a snapshot or a keyring file.";

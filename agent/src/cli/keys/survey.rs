@@ -25,8 +25,6 @@ const LATE_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The result of a key operation, and the members that it may not have reached.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// The agent's error text; empty if all members that were asked agreed.
-    pub error: String,
     /// The number of members that were asked.
     pub queried_count: i64,
     /// The number of members that answered.
@@ -55,15 +53,6 @@ pub(super) struct ListedKey {
     pub holder_count: i64,
     /// The number of members that encrypt with the key. It is 0 with a Serf agent, which does not report it.
     pub primary_count: i64,
-}
-
-impl ListedKey {
-    /// The name of the key in the output: fingerprint and cipher, but not the key itself.
-    pub fn display_name(&self) -> String {
-        self.key
-            .as_ref()
-            .map_or_else(|| "of an unknown type".to_owned(), display_name)
-    }
 }
 
 /// The name of a key in the output: its fingerprint and cipher.
@@ -106,10 +95,10 @@ impl Survey {
         if response.num_nodes == 0 && !error.is_empty() {
             return Err(ClientError::Refused(error));
         }
-        Ok(Survey::new(response, error, &all_known_members(client).await?))
+        Ok(Survey::new(response, &all_known_members(client).await?))
     }
 
-    pub fn new(mut response: KeyResponse, error: String, members: &[Member]) -> Survey {
+    pub fn new(mut response: KeyResponse, members: &[Member]) -> Survey {
         let held = held_back::extract_from_messages(&mut response.messages);
         let MembersByStatus {
             alive,
@@ -130,7 +119,6 @@ impl Survey {
         };
 
         Survey {
-            error,
             queried_count: response.num_nodes,
             response_count: response.num_resp,
             complete_count: response.num_resp - incomplete_count,
@@ -168,20 +156,6 @@ impl Survey {
         }
     }
 
-    /// True if all known members were asked, answered, and agreed.
-    pub fn is_confirmed_by_all(&self) -> bool {
-        self.error.is_empty()
-            && self.refusals.is_empty()
-            && self.failed_or_leaving.is_empty()
-            && self.response_count == self.queried_count
-            && i64::try_from(self.alive.len()) == Ok(self.queried_count)
-    }
-
-    /// True if any member answered with an error. Missing answers are not refusals.
-    pub fn has_refusals(&self) -> bool {
-        !self.refusals.is_empty()
-    }
-
     /// The number of members that hold the key.
     pub fn holder_count(&self, key: &Key) -> i64 {
         self.find_key(key).map_or(0, |listed| listed.holder_count)
@@ -191,11 +165,6 @@ impl Survey {
     /// of the members whose list is truncated.
     pub fn lacking_count(&self, key: &Key) -> i64 {
         (self.complete_count - self.holder_count(key)).max(0)
-    }
-
-    /// The number of members that are known to encrypt with the key.
-    pub fn primary_count(&self, key: &Key) -> i64 {
-        self.find_key(key).map_or(0, |listed| listed.primary_count)
     }
 
     fn find_key(&self, key: &Key) -> Option<&ListedKey> {
@@ -229,30 +198,6 @@ impl Survey {
             }
             (None, _) => Ok(Key::parse(argument)?),
         }
-    }
-
-    /// A table row for each member that has not confirmed the operation. `silent` are the live members that
-    /// did not answer a ping either.
-    pub fn unconfirmed_rows(&self, silent: &BTreeSet<String>) -> Vec<String> {
-        let row = |name: &String, why: &String| format!("in doubt: |{name}|{why}");
-        let mut rows: Vec<String> = self.refusals.iter().map(|(name, why)| row(name, why)).collect();
-        rows.extend(
-            self.failed_or_leaving
-                .iter()
-                .map(|(name, status)| row(name, status)),
-        );
-        let no_answer = "no answer".to_owned();
-        rows.extend(silent.iter().map(|name| row(name, &no_answer)));
-
-        if rows.is_empty() {
-            rows.push(format!(
-                "in doubt: |{} of {} members answered, {} are alive|cannot tell which are missing",
-                self.response_count,
-                self.queried_count,
-                self.alive.len()
-            ));
-        }
-        rows
     }
 
     /// Pings all members, and returns the live ones that do not ack. Sends no ping if all answered the
@@ -366,42 +311,7 @@ pub(super) mod tests {
             num_resp: answered,
             ..KeyResponse::default()
         };
-        let error = match answered {
-            3 => String::new(),
-            _ => format!("{answered}/3 nodes reported success"),
-        };
-        Survey::new(response, error, &members)
-    }
-
-    #[test]
-    fn unresponsive_failed_and_leaving_members_are_listed_as_unconfirmed() {
-        assert!(survey(&[(K1, 3)], 3, &[]).is_confirmed_by_all());
-        assert!(survey(&[(K1, 3)], 3, &[("gone", "left")]).is_confirmed_by_all());
-
-        let table = [
-            (survey(&[], 2, &[]), "n2", "no answer"),
-            (survey(&[], 3, &[("n4", "failed")]), "n4", "failed"),
-            (survey(&[], 3, &[("n4", "leaving")]), "n4", "leaving"),
-        ];
-        for (survey, name, why) in table {
-            assert!(!survey.is_confirmed_by_all(), "{name} {why}");
-            let silent = match why {
-                "no answer" => BTreeSet::from([name.to_owned()]),
-                _ => BTreeSet::new(),
-            };
-            assert_eq!(
-                survey.unconfirmed_rows(&silent),
-                [format!("in doubt: |{name}|{why}")]
-            );
-        }
-
-        let newcomer = survey(&[], 3, &[("n4", "alive")]);
-        assert!(!newcomer.is_confirmed_by_all());
-        let rows = newcomer.unconfirmed_rows(&BTreeSet::new());
-        assert!(
-            rows[0].contains("3 of 3 members answered, 4 are alive"),
-            "{rows:?}"
-        );
+        Survey::new(response, &members)
     }
 
     #[test]
@@ -430,17 +340,6 @@ pub(super) mod tests {
         );
     }
 
-    #[test]
-    fn member_error_or_missing_response_leaves_the_key_listing_unconfirmed() {
-        for (answered, error) in [(3, "1/3 nodes reported failure"), (2, "")] {
-            let survey = Survey {
-                error: error.to_owned(),
-                ..survey(&[(K1, 3)], answered, &[])
-            };
-            assert!(!survey.is_confirmed_by_all(), "{answered} {error}");
-        }
-    }
-
     /// Without errors, the message means that the member's key list was truncated.
     #[test]
     fn member_message_counts_as_a_refusal_only_if_the_response_reports_errors() {
@@ -450,9 +349,9 @@ pub(super) mod tests {
                 num_err,
                 ..KeyResponse::default()
             };
-            let survey = Survey::new(response, String::new(), &[]);
+            let survey = Survey::new(response, &[]);
             assert_eq!(
-                (survey.has_refusals(), survey.is_truncated),
+                (!survey.refusals.is_empty(), survey.is_truncated),
                 (is_refused, !is_refused)
             );
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
+use jiff::Timestamp;
 use serde::Serialize;
 
 use super::{JsonMember, Order, address, json_member, tags};
@@ -73,7 +73,7 @@ pub(super) async fn run(
 
     match format {
         Format::Text => terminal.line(text(&members, terminal.is_screen())),
-        Format::Json => format.print(terminal, &json(&members, &sites, Utc::now()), String::new)?,
+        Format::Json => format.print(terminal, &json(&members, &sites, Timestamp::now()), String::new)?,
     }
     // Only on a terminal, because scripts parse every line as a member.
     if matches!(format, Format::Text) && terminal.is_screen() && !sites.is_empty() {
@@ -220,12 +220,11 @@ struct JsonLong<'a> {
 fn json<'a>(
     members: &'a [(Member, MemberReport)],
     sites: &'a [SiteReport],
-    now: DateTime<Utc>,
+    now: Timestamp,
 ) -> JsonMembers<'a> {
     let start_time = |age: u64| {
-        let age = i64::try_from(age).ok().and_then(TimeDelta::try_seconds)?;
-        let since = now.checked_sub_signed(age)?;
-        Some(since.to_rfc3339_opts(SecondsFormat::Secs, true))
+        let since = now.checked_sub(std::time::Duration::from_secs(age)).ok()?;
+        Some(format!("{since:.0}"))
     };
 
     let sites = sites.iter().map(|site| JsonSite {
@@ -316,7 +315,7 @@ mod tests {
     #[test]
     fn the_commit_column_is_shown_on_a_terminal_if_any_member_reports_a_commit() {
         let members = members();
-        let now = Utc::now();
+        let now = Timestamp::now();
         let shown = text(&members, true);
         let column = shown.lines().filter_map(|line| line.split_whitespace().nth(5));
         assert_eq!(column.collect::<Vec<_>>(), ["COMMIT", "0123456789ab", "-", "-"]);
@@ -339,7 +338,7 @@ mod tests {
     #[test]
     fn long_json_extends_the_plain_member_object() {
         let members = members();
-        let now = DateTime::from_timestamp(1_000_003_700, 0).unwrap();
+        let now = Timestamp::from_second(1_000_003_700).unwrap();
         let value = serde_json::to_value(json(&members, &[], now)).unwrap();
 
         let first = &value["members"][0];
@@ -377,7 +376,7 @@ mod tests {
              west    12       3      -           silent for 1m1s"
         );
 
-        let now = DateTime::from_timestamp(1_000_000_061, 0).unwrap();
+        let now = Timestamp::from_second(1_000_000_061).unwrap();
         let value = serde_json::to_value(json(&[], &sites, now)).unwrap();
         assert_eq!(value["sites"][1]["rtt"], 0.4);
         assert_eq!(value["sites"][2]["silent_since"], "2001-09-09T01:46:40Z");

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::net::IpAddr;
 
 use clap::Command;
-use regex::Regex;
+use fyrd_core::re2;
 use serde::Serialize;
 
 use super::flags::{self, Flags};
@@ -231,7 +231,7 @@ const STATUSES: [&str; 4] = ["alive", "leaving", "left", "failed"];
 
 /// If no known status matches the pattern, returns an error text with the nearest status.
 pub(super) fn unknown_status_hint(pattern: &str) -> Option<String> {
-    let regex = Regex::new(&format!("^(?:{pattern})$")).ok()?;
+    let regex = re2::whole(pattern).ok()?;
     if pattern.is_empty()
         || STATUSES
             .iter()
@@ -362,6 +362,8 @@ fn json(members: &[Member]) -> JsonMembers<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -390,7 +392,7 @@ mod tests {
         assert_eq!(sorted("status"), "abc");
         assert_eq!(sorted("tag:role"), "cba");
         for wrong in ["tag:", "role"] {
-            assert!(matches!(Order::parse(wrong), Err(Failure::Error(_))), "{wrong}");
+            assert_matches!(Order::parse(wrong), Err(Failure::Error(_)), "{wrong}");
         }
     }
 

@@ -3,6 +3,7 @@
 pub mod diff;
 pub mod format;
 pub mod key_file;
+pub mod names;
 pub mod plural;
 pub mod progress;
 pub mod table;

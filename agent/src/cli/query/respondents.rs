@@ -2,15 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::cli::output::names::format_names;
 use crate::cli::rpc::Wait;
-use crate::go::printable::word;
 use crate::rpc::types::{CountedMembers, QueryRecord, QueryRecordKind, QueryRequest};
 use fyrd_core::re2;
 use fyrd_core::serf::NoAnswer;
 use fyrd_runtime::problem::Problem;
-
-/// The number of members that are named for each reason.
-const NAMES_SHOWN: usize = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Respondents {
@@ -154,12 +151,6 @@ impl Respondents {
             _ => format!("got {responded} of {needed} required responses"),
         })
     }
-}
-
-fn format_names(names: &[&str]) -> String {
-    let shown = names.iter().take(NAMES_SHOWN).map(|name| word(name).to_string());
-    let rest = (names.len() > NAMES_SHOWN).then(|| format!("and {} more", names.len() - NAMES_SHOWN));
-    shown.chain(rest).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

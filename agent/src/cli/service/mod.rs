@@ -130,6 +130,8 @@ fn check_name(name: &str) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn parse_strs(words: &[&str]) -> Result<(Action, String, Option<String>), Failure> {
@@ -150,12 +152,9 @@ mod tests {
         }
 
         for words in [&[][..], &["start"], &["-name=x"], &["run", "now"]] {
-            assert!(
-                matches!(parse_strs(words), Err(Failure::Usage(Some(_)))),
-                "{words:?}"
-            );
+            assert_matches!(parse_strs(words), Err(Failure::Usage(Some(_))), "{words:?}");
         }
-        assert!(matches!(parse_strs(&["run", "-nosuch"]), Err(Failure::Flags(_))));
+        assert_matches!(parse_strs(&["run", "-nosuch"]), Err(Failure::Flags(_)));
     }
 
     #[test]
@@ -163,8 +162,7 @@ mod tests {
         let long = "x".repeat(257);
         for name in ["a/b", r"a\b", "a\"b", "a\nb", &long] {
             let error = parse_strs(&["run", &format!("-name={name}")]).unwrap_err();
-            assert!(
-                matches!(&error, Failure::Error(text) if text.to_string().contains("Invalid service name"))
+            assert_matches!(&error, Failure::Error(text) if text.to_string().contains("Invalid service name")
             );
         }
         assert!(parse_strs(&["run", "-name=Fyrd (two)"]).is_ok());
@@ -177,10 +175,7 @@ mod tests {
             let (mut out, mut err) = (Vec::new(), Vec::new());
             let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
             let error = run(&mut terminal, &[action.into()]).unwrap_err();
-            assert!(
-                matches!(&error, Failure::Error(text) if text.to_string().contains("Windows")),
-                "{error:?}"
-            );
+            assert_matches!(&error, Failure::Error(text) if text.to_string().contains("Windows"));
         }
     }
 }

@@ -167,9 +167,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         churn: churn.as_ref(),
     };
     format.print(terminal, &json, || {
-        text(&report)
-            + &sites.map(site_text).unwrap_or_default()
-            + &churn.as_ref().map(churn::text).unwrap_or_default()
+        text(&report) + &sites.map_or_default(site_text) + &churn.as_ref().map_or_default(churn::text)
     })?;
     Ok(())
 }
@@ -444,6 +442,8 @@ fn traffic(when: &str, traffic: Traffic) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn simulate(words: &[&str]) -> (Result<(), Failure>, String) {
@@ -585,6 +585,6 @@ mod tests {
                 "{words:?}"
             );
         }
-        assert!(matches!(simulate(&["-nodes=x"]).0, Err(Failure::Flags(_))));
+        assert_matches!(simulate(&["-nodes=x"]).0, Err(Failure::Flags(_)));
     }
 }

@@ -177,7 +177,7 @@ fn decode_item(entry: &Entry, index: usize, item: Json, errors: &mut Errors) -> 
 
 /// Describes the type that an option expects, for the error about a `value` of the wrong type.
 fn describe_expected_type(kind: &OptionKind, value: &Value) -> String {
-    let text = value.as_str().map(str::trim).unwrap_or_default();
+    let text = value.as_str().map_or_default(str::trim);
     match kind {
         OptionKind::Number(_) | OptionKind::Count(_) | OptionKind::Bytes(_) => match text.parse::<i64>() {
             Ok(number) => format!("a number without quotes: {number}"),

@@ -66,7 +66,7 @@ fn differences_from_lan(profile: &Profile) -> String {
         name: profile.name.clone(),
         ..lan
     });
-    let lan = lan.map(|lan| format!("{lan:#?}")).unwrap_or_default();
+    let lan = lan.map_or_default(|lan| format!("{lan:#?}"));
     let own = format!("{profile:#?}");
     let lines = own.lines().zip(lan.lines());
     lines

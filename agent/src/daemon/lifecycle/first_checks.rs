@@ -11,6 +11,7 @@ use tracing::warn;
 use super::boot;
 use super::signals::Signals;
 use crate::checks::Checks;
+use crate::daemon::required_handlers;
 use crate::daemon::setup::Setup;
 use crate::daemon::tags::layers::set_or_remove;
 use crate::daemon::tags::readiness::{
@@ -35,11 +36,13 @@ pub(super) async fn start(
 ) -> Result<Option<Checks>, Problem> {
     restore_drain(setup)?;
 
+    let required = required_handlers::entries_at_start(setup);
     let NodeConfig { name, tags, .. } = &mut setup.driver.endpoint.node;
     let checks = Checks::new(name.clone(), tags.clone());
+    checks.set_unfinished_handlers(required);
     let specs = std::mem::take(&mut setup.reloadable.checks);
     boot::wait_for_web_servers(&checks, check_room_for_unready(tags));
-    if specs.is_empty() && !checks.is_booting() {
+    if specs.is_empty() && checks.is_empty() {
         return Ok(Some(checks));
     }
 

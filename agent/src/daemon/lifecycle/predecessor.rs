@@ -11,19 +11,22 @@ use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_runtime::{address, snapshot};
 
 /// Waits until a previous agent has released this agent's addresses and snapshot. Gives up after a timeout.
-/// Startup then fails with its usual error.
-pub(super) async fn wait_for_exit(setup: &Setup) {
+/// Startup then fails with its usual error. Returns true if there was such an agent.
+pub(super) async fn wait_for_exit(setup: &Setup) -> bool {
     let options = &setup.options;
     let started = Instant::now();
+    let mut has_waited = false;
     while started.elapsed() < EXIT_TIMEOUT {
         let serves_rpc = is_in_use(&options.rpc_addr);
         let has_node =
             listen::is_port_in_use(setup.bind) || setup.snapshot.as_deref().is_some_and(snapshot::is_locked);
         if !(serves_rpc || has_node || is_in_use(&options.http_addr) || is_in_use(&options.dns_addr)) {
-            return;
+            break;
         }
+        has_waited = true;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    has_waited
 }
 
 fn is_in_use(text: &str) -> bool {

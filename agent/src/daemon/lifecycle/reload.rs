@@ -28,7 +28,7 @@ use crate::hidden_keys::hide_keys;
 use fyrd_core::node::limits;
 use fyrd_core::serf::{RetryJoin, Seeds, Tags, tags};
 use fyrd_runtime::blocking;
-use fyrd_runtime::driver::KeyStore;
+use fyrd_runtime::keys::KeyStore;
 use fyrd_runtime::problem::Problem;
 
 /// Reloads the configuration. It keeps the sources of the options and their current values.

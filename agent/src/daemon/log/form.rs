@@ -1,6 +1,6 @@
 //! The formats of log lines.
 
-use chrono::{DateTime, Local, SecondsFormat};
+use jiff::ZonedDateTime;
 use serde_json::json;
 
 use crate::daemon::log::line::{Level, LogLine};
@@ -49,7 +49,7 @@ impl LogFormat {
                     .message()
                     .split_once(": ")
                     .unwrap_or(("agent", line.message()));
-                self.format_json(line.at, line.level, component, message)
+                self.format_json(&line.at, line.level, component, message)
             }
         }
     }
@@ -62,14 +62,14 @@ impl LogFormat {
             _ if text.trim().is_empty() => None,
             LogFormat::Journal => Some(prefix_syslog_priority(level, &format!("{prefix}{text}"))),
             LogFormat::Json | LogFormat::JsonInJournal => {
-                Some(self.format_json(Local::now(), level, "agent", text.trim()))
+                Some(self.format_json(&ZonedDateTime::now(), level, "agent", text.trim()))
             }
         }
     }
 
-    fn format_json(self, at: DateTime<Local>, level: Level, component: &str, message: &str) -> String {
+    fn format_json(self, at: &ZonedDateTime, level: Level, component: &str, message: &str) -> String {
         let object = json!({
-            "time": at.to_rfc3339_opts(SecondsFormat::Millis, false),
+            "time": format!("{:.3}", at.timestamp().display_with_offset(at.offset())),
             "level": level.as_str().to_lowercase(),
             "component": component,
             "message": message,
@@ -124,13 +124,14 @@ pub(crate) fn detect_format(_: &std::io::Stdout) -> LogFormat {
 mod tests {
     use std::sync::Arc;
 
-    use chrono::TimeZone;
+    use jiff::Timestamp;
+    use jiff::tz::TimeZone;
 
     use super::*;
 
     fn line(level: Level, text: &str) -> LogLine {
         LogLine {
-            at: Local.timestamp_opt(1_700_000_000, 5_000_000).unwrap(),
+            at: Timestamp::constant(1_700_000_000, 5_000_000).to_zoned_datetime(TimeZone::UTC),
             level,
             text: Arc::from(text),
         }
@@ -147,9 +148,7 @@ mod tests {
         assert_eq!(object["level"], "warn");
         assert_eq!(object["component"], "serf");
         assert_eq!(object["message"], "a: \"b\"\nc");
-        let time = object["time"].as_str().unwrap();
-        let time = chrono::DateTime::parse_from_rfc3339(time).unwrap();
-        assert_eq!(time.timestamp_millis(), 1_700_000_000_005);
+        assert_eq!(object["time"], "2023-11-14T22:13:20.005+00:00");
         assert_eq!(LogFormat::Journal.format_line(&said), "<4>serf: a: \"b\"\n<4>c");
         assert_eq!(
             LogFormat::JsonInJournal.format_line(&said),

@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use chrono::{DateTime, Local, NaiveDateTime, Timelike};
+use jiff::ZonedDateTime;
+use jiff::tz::Offset;
 
 use crate::daemon::log::output_thread::OutputThread;
 use crate::go::{self, printable};
@@ -65,7 +66,7 @@ impl From<&tracing::Level> for Level {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogLine {
     /// The time at which the line was logged.
-    pub at: DateTime<Local>,
+    pub at: ZonedDateTime,
     /// The level of the line.
     pub level: Level,
     /// The whole line: `2026/11/20 17:47:07 [INFO] serf: text`
@@ -76,11 +77,11 @@ impl LogLine {
     /// Creates a line with the current time. Control characters are escaped, because names, tags and payloads come from
     /// other members.
     pub fn new(level: Level, target: &str, text: &str) -> LogLine {
-        let at = Local::now();
+        let at = ZonedDateTime::now();
         let text = printable::entry(text);
         // Some texts end with a line break, which does not belong to the line.
-        let text = text.strip_suffix('\n').unwrap_or(&text);
-        let text = with_formatted_time(at, |time| {
+        let text = text.trim_suffix('\n');
+        let text = with_formatted_time(&at, |time| {
             format!("{time} [{}] {target}: {text}", level.as_str()).into()
         });
         LogLine { at, level, text }
@@ -89,7 +90,7 @@ impl LogLine {
     /// A line without text. It writes nothing, but wakes the thread of an output.
     pub fn empty() -> LogLine {
         LogLine {
-            at: Local::now(),
+            at: ZonedDateTime::now(),
             level: Level::Info,
             text: Arc::default(),
         }
@@ -103,16 +104,16 @@ impl LogLine {
 
 /// Passes the formatted time to `make`. The time is formatted only once a second, because there may be thousands of
 /// lines.
-fn with_formatted_time<T>(at: DateTime<Local>, make: impl FnOnce(&str) -> T) -> T {
+fn with_formatted_time<T>(at: &ZonedDateTime, make: impl FnOnce(&str) -> T) -> T {
     thread_local! {
-        static LAST: RefCell<Option<(NaiveDateTime, String)>> = const { RefCell::new(None) };
+        static LAST: RefCell<Option<((i64, Offset), String)>> = const { RefCell::new(None) };
     }
-    let second = at.naive_local().with_nanosecond(0);
+    let second = (at.timestamp().as_second(), at.offset());
     LAST.with_borrow_mut(|last| {
-        let known = last.take().filter(|(of, _)| Some(*of) == second);
-        let text = known.map_or_else(|| at.format(TIMESTAMP_FORMAT).to_string(), |(_, text)| text);
+        let known = last.take().filter(|(of, _)| *of == second);
+        let text = known.map_or_else(|| at.strftime(TIMESTAMP_FORMAT).to_string(), |(_, text)| text);
         let made = make(&text);
-        *last = second.map(|second| (second, text));
+        *last = Some((second, text));
         made
     })
 }
@@ -129,18 +130,20 @@ pub fn spawn_sink(deliver: impl FnMut(LogLine) + Send + 'static) -> Result<Sink,
 
 #[cfg(test)]
 mod tests {
-    use chrono::{Duration, TimeZone};
+    use jiff::Timestamp;
+    use jiff::tz::TimeZone;
 
     use super::*;
 
     #[test]
     fn cached_timestamp_is_refreshed_when_the_second_changes() {
-        let at = Local.timestamp_opt(1_795_000_000, 0).single().expect("a time");
         for millis in [0, 999, 1000, 1001, 61_000, 0] {
-            let at = at + Duration::milliseconds(millis);
-            let expected = at.format(TIMESTAMP_FORMAT).to_string();
+            let at = Timestamp::from_millisecond(1_795_000_000_000 + millis)
+                .unwrap()
+                .to_zoned_datetime(TimeZone::UTC);
+            let expected = at.strftime(TIMESTAMP_FORMAT).to_string();
             assert_eq!(
-                with_formatted_time(at, str::to_owned),
+                with_formatted_time(&at, str::to_owned),
                 expected,
                 "after {millis} ms"
             );

@@ -50,7 +50,7 @@ pub fn connect(facility: &str) -> Result<Sink, Problem> {
     let socket = unix::Socket::connect(&SOCKET_PATHS).ok_or("Unix syslog delivery error")?;
     let mut deliver = unix::reconnecting_sender(socket);
     console::spawn_sink(move |line| {
-        let time = line.at.format("%b %e %H:%M:%S").to_string();
+        let time = line.at.strftime("%b %e %H:%M:%S").to_string();
         deliver(format_record(&line, facility, &time));
     })
 }
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     fn line(level: Level, text: &str) -> LogLine {
-        let at = chrono::Local::now();
+        let at = jiff::ZonedDateTime::now();
         let text = format!("2026/11/20 17:47:07 [{}] {text}", level.as_str()).into();
         LogLine { at, level, text }
     }

@@ -3,7 +3,7 @@
 
 use crate::daemon::config::options::Options;
 use crate::go;
-use crate::listen::HAS_USER_LOOKUP;
+use crate::listen::Listener;
 use crate::rpc::dial::{ADMIN_SOCKET, DEFAULT_ADDRESS, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX};
 use crate::scripts::environment;
 use crate::secret::Secret;
@@ -14,7 +14,7 @@ use fyrd_runtime::problem::Problem;
 /// The path of the admin socket, which grants full RPC access. `None` if `rpc_socket` is not set, or if it is
 /// the same file as `rpc_addr`, which only its owner can use.
 pub(crate) fn socket_path(options: &Options) -> Option<String> {
-    let path = |text: &str| text.strip_prefix(UNIX_PREFIX).unwrap_or(text).to_owned();
+    let path = |text: &str| text.trim_prefix(UNIX_PREFIX).to_owned();
     let socket = path(&options.rpc_socket);
     (!socket.is_empty() && socket != path(&options.rpc_addr)).then_some(socket)
 }
@@ -51,8 +51,13 @@ fn covers_default_address(rpc_addr: &str) -> bool {
     listener == default || listener.ip().is_unspecified() && listener.port() == default.port()
 }
 
-/// Creates an RPC token for event handlers. They cannot always use the admin socket, because they may run
-/// Serf's clients, which only support TCP.
+/// True if event handlers need their own token, because TCP is read-only for the agent's user. They may run Serf's
+/// clients, which cannot use a Unix socket.
+pub(crate) fn handlers_need_token(options: &Options, listener: &Listener) -> bool {
+    socket_path(options).is_some() || listener.has_unverified_users()
+}
+
+/// Creates an RPC token for event handlers.
 pub(crate) fn generate_handlers_token() -> Result<Secret, Problem> {
     let token = Key::random().map_err(|error| format!("Error reading random data: {error}"))?;
     Ok(Secret::new(token.to_text().to_string()))
@@ -66,14 +71,9 @@ pub(crate) fn depends_on_user(options: &Options, is_encrypted: bool) -> bool {
 
 /// The warning for an agent that cannot look up the users of its clients.
 pub(crate) fn failed_lookup_warning(error: &std::io::Error) -> String {
-    let advice = if cfg!(windows) {
-        "Set rpc_auth"
-    } else {
-        "Allow the agent to use AF_NETLINK and sock_diag, or connect through rpc_socket"
-    };
     format!(
-        "Cannot look up the users of RPC clients, so TCP clients without the rpc_auth token are read-only, even \
-         root and event handlers: {}. {advice}",
+        "Cannot look up the users of RPC clients, so TCP clients without a token are read-only: {}. If they \
+         need full access, set rpc_auth, and give its token to all clients and handlers",
         go::os_error(error)
     )
 }
@@ -87,7 +87,7 @@ pub(crate) fn open_access_warning(options: &Options, is_encrypted: bool) -> Opti
 
     let rpc_addr = &options.rpc_addr;
     let addr = address::parse(rpc_addr, None).ok()?;
-    let is_restricted = socket_path(options).is_some() || is_encrypted && HAS_USER_LOOKUP;
+    let is_restricted = socket_path(options).is_some() || is_encrypted;
     match (addr.ip().is_loopback(), is_restricted) {
         (false, false) => Some(format!(
             "Anyone who can reach {rpc_addr} can control this agent and the cluster: set rpc_auth to require a token"
@@ -104,36 +104,8 @@ pub(crate) fn open_access_warning(options: &Options, is_encrypted: bool) -> Opti
                 "Anyone who can reach {rpc_addr} can read members, tags and statistics: set {settings} to require a token"
             ))
         }
-        (true, false) if is_encrypted => Some(format!(
-            "Any user on this host can read the encryption key and control the cluster: {}",
-            advice(SYSTEM_ADMIN_SOCKET)
-        )),
         (true, _) => None,
     }
-}
-
-/// Advice on how to keep local users out on a system that cannot tell them apart. It suggests the admin socket only if its
-/// directory is writable, as is usual only for a service, because the agent would not start otherwise. The
-/// alternative is a token: the agent reads `FYRD_RPC_AUTH`, and handlers inherit `SERF_RPC_AUTH`.
-fn advice(socket: &str) -> String {
-    let directory = std::path::Path::new(socket).parent();
-    if directory.is_some_and(is_writable) {
-        format!(
-            "set \"rpc_socket\": \"{socket}\" in the configuration to restrict this to root and the agent's group"
-        )
-    } else {
-        "set FYRD_RPC_AUTH and SERF_RPC_AUTH to one secret token, for the agent and commands".to_owned()
-    }
-}
-
-#[cfg(unix)]
-fn is_writable(directory: &std::path::Path) -> bool {
-    nix::unistd::access(directory, nix::unistd::AccessFlags::W_OK).is_ok()
-}
-
-#[cfg(not(unix))]
-fn is_writable(_directory: &std::path::Path) -> bool {
-    false
 }
 
 #[cfg(test)]
@@ -199,12 +171,8 @@ mod tests {
             warning.split(':').next().unwrap_or_default().to_owned()
         };
         let local = "127.0.0.1:7373";
-        let key = "Any user on this host can read the encryption key and control the cluster";
 
-        assert_eq!(
-            warning(local, None, false, true),
-            if HAS_USER_LOOKUP { "" } else { key }
-        );
+        assert_eq!(warning(local, None, false, true), "");
         assert_eq!(warning(local, None, false, false), "");
         assert_eq!(warning(local, None, true, true), "");
         assert_eq!(warning(local, Some("/a"), false, true), "");
@@ -221,7 +189,7 @@ mod tests {
         };
         assert!(grants_control(None, false));
         assert!(!grants_control(Some("/a"), false));
-        assert_eq!(grants_control(None, true), !HAS_USER_LOOKUP);
+        assert!(!grants_control(None, true));
     }
 
     #[test]
@@ -229,14 +197,5 @@ mod tests {
         let one = generate_handlers_token().unwrap();
         let other = generate_handlers_token().unwrap();
         assert!(one != other && one.expose().len() > 40);
-    }
-
-    #[cfg(unix)]
-    #[test]
-    fn warning_suggests_rpc_socket_only_if_the_socket_directory_exists() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().display();
-        assert!(advice(&format!("{path}/rpc.sock")).contains("rpc_socket"));
-        assert!(advice(&format!("{path}/missing/rpc.sock")).contains("FYRD_RPC_AUTH"));
     }
 }

@@ -1,6 +1,7 @@
 //! The agent's HTTP port, and the data that its clients can read.
 
 use std::path::Path;
+use std::rc::Rc;
 
 use tokio::sync::watch;
 use tokio::task::spawn_local;
@@ -12,6 +13,7 @@ use crate::daemon::config::secret_files;
 use crate::daemon::{Agent, telemetry};
 use crate::http::{self, Auth, Totals};
 use crate::listen::Listener;
+use crate::results::Ledger;
 use crate::rpc::dial::UNIX_PREFIX;
 use crate::status::Status;
 use fyrd_runtime::address;
@@ -138,5 +140,9 @@ impl http::Backend for Agent {
 
     async fn sites(&self) -> Option<Sites> {
         Agent::sites(self).await
+    }
+
+    fn ledger(&self) -> Rc<Ledger> {
+        Rc::clone(self.0.handlers.ledger())
     }
 }

@@ -9,7 +9,7 @@ use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::findings::Findings;
 use super::findings::Severity::PreventsStartup;
-use super::snapshot::{self, Plan};
+use super::snapshot::{self, Predecessor, SnapshotPlan};
 use super::{ReloadableSettings, Setup, own_address};
 use crate::daemon::config::options::Options;
 use crate::daemon::log::syslog;
@@ -77,7 +77,7 @@ fn create_node(mut setup: Setup, findings: &mut Findings) -> Result<(), Problem>
         readiness::check_room_for_unready(&setup.node().tags)?;
     }
 
-    let plan = Plan::make(&setup)?;
+    let plan = SnapshotPlan::make(&setup, Predecessor::MayRun)?;
     let snapshot = plan.current_path().map(|path| snapshot::config(&setup, path));
     let chosen = own_address::choose(&mut setup, || {
         Ok(snapshot.is_some_and(|config| Preview::read(&config).has_members_to_rejoin))

@@ -12,6 +12,7 @@ pub mod findings;
 pub(super) mod keys;
 pub(super) mod own_address;
 pub(super) mod snapshot;
+mod state_directories;
 pub mod validate;
 
 use std::net::SocketAddr;

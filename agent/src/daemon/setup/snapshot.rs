@@ -1,88 +1,91 @@
 //! Decides where the agent keeps its snapshot (docs/snapshot.md#the-default-snapshot).
 //!
-//! An agent with a key and no snapshot setting has a *default snapshot* in its user's state directory. [`Plan::make`]
-//! only reads, so `validate` runs it too. [`Plan::apply`] creates, renames or moves the directory.
+//! An agent with a key and no snapshot setting has a *default snapshot* in its user's state directory.
+//! [`SnapshotPlan::make`] only reads, so `validate` runs it too. [`SnapshotPlan::apply`] creates or moves the directory.
 
 use std::path::{Path, PathBuf};
 
-use etcetera::BaseStrategy;
-use fyrd_keys::Keyring;
 use tracing::{info, warn};
 
 use super::Setup;
+use super::state_directories::StateDirectories;
 use crate::daemon::config::options::Options;
 use crate::go;
 use fyrd_runtime::address;
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::snapshot::{self, Binding, DefaultSnapshots, OpenError, Rejoin, SeedsHash, SnapshotConfig};
+use fyrd_runtime::snapshot::placement::{
+    self, AgentIdentity, Candidate, ConfiguredKeys, KeyHistory, Note, Setting, Start,
+};
+use fyrd_runtime::snapshot::{self, OpenError, Rejoin, SeedsHash, SnapshotConfig};
 
-/// The snapshot that an agent would use.
-#[derive(Debug)]
-pub(crate) enum Plan {
-    /// The options name a path, or ask for no snapshot. `default` is the agent's default snapshot, if it has had one.
-    Configured {
-        path: Option<PathBuf>,
-        default: Option<PathBuf>,
-        /// Set if `default` still has the agent's former name.
-        to_rename: Option<DefaultSnapshots>,
-    },
-    /// The agent continues from this default snapshot.
-    Existing(PathBuf),
-    /// The agent needs a directory of its own: `renamed`, which it has used under another name, or else a new one.
-    New {
-        snapshots: DefaultSnapshots,
-        renamed: Option<PathBuf>,
-    },
-    /// The agent has no place for a default snapshot, for this reason.
-    Unavailable(Problem),
+const UNAVAILABLE_ADVICE: &str =
+    "Start it with -snapshot=DIR, or with -snapshot= to keep new keys in memory only";
+
+/// Whether the agent that this one replaces may still hold its snapshot's lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Predecessor {
+    MayRun,
+    Gone,
 }
 
-/// The result of [`Plan::apply`].
-#[derive(Debug, Default)]
+/// The snapshot and the keys that an agent would use.
+#[derive(Debug)]
+pub(crate) struct SnapshotPlan {
+    start: Start,
+    /// The path in the options, as it was given.
+    configured: Option<PathBuf>,
+    /// Where a new default snapshot goes.
+    state_directory: Option<PathBuf>,
+    /// The agent's default snapshot.
+    own: Option<Candidate>,
+    /// A snapshot that becomes `own` if its members confirm the key.
+    unconfirmed: Option<Candidate>,
+    history: KeyHistory,
+}
+
+/// The result of [`SnapshotPlan::apply`].
+#[derive(Debug)]
 pub(crate) struct Placement {
-    pub path: Option<PathBuf>,
-    /// The default snapshot that this run does not use.
-    bypassed: Option<PathBuf>,
+    agent: AgentIdentity,
+    /// The default snapshot that this run does not use, and what its card will say.
+    bypassed: Option<(PathBuf, Note)>,
     /// Why the agent has no default snapshot, although it should.
     unavailable: Option<Problem>,
 }
 
-impl Plan {
-    /// Finds the agent's snapshot. Fails if the start would lose its state, or its encryption.
-    pub fn make(setup: &Setup) -> Result<Plan, Problem> {
-        let node = &setup.node().name;
-        let snapshots = state_directory().map(|state| DefaultSnapshots::new(&state, node, binding(setup)));
-        let keys = setup.driver.endpoint.keyring.as_ref();
+impl SnapshotPlan {
+    /// Finds the agent's snapshot. Fails if the start would lose its state, its key or its encryption.
+    pub fn make(setup: &Setup, predecessor: Predecessor) -> Result<SnapshotPlan, Problem> {
+        let start = describe_start(setup, predecessor);
+        let directories = StateDirectories::find();
+        let found = placement::scan(&start, directories.own.as_deref(), &directories.others);
+        let choice = placement::choose(&start, &found).map_err(|refusal| refusal.to_string())?;
 
-        if let (Some(path), Ok(snapshots)) = (&setup.snapshot, &snapshots)
-            && snapshot::is_vacant(path)
-            && let Some(link) = snapshots.find_link_to(path)
-        {
-            return Err(broken_link_error(&link));
-        }
-
-        let plan = if setup.options.has_snapshot_setting() {
-            Plan::configured(setup.snapshot.clone(), snapshots.ok().zip(keys))?
-        } else if let Some(keys) = keys {
-            snapshots.map_or_else(
-                |reason| Ok(Plan::Unavailable(reason)),
-                |all| Plan::by_default(all, keys),
-            )?
-        } else if let Ok(snapshots) = snapshots
-            && let Some(found) = snapshots.find_any().or_else(|| snapshots.find_broken_link())
-        {
-            return Err(lost_key_error(&found));
-        } else {
-            Plan::Configured {
-                path: None,
-                default: None,
-                to_rename: None,
-            }
+        let inherited = choice
+            .keys_from
+            .and_then(|source| Some((source.path.clone(), source.keyring.clone()?)));
+        let abandoned = found.iter().filter(|other| other.is_opened_by_configured_key());
+        let plan = SnapshotPlan {
+            configured: configured_path(&setup.options),
+            state_directory: directories.own,
+            own: choice.own.cloned(),
+            unconfirmed: choice.unconfirmed.cloned(),
+            history: KeyHistory {
+                agent: None,
+                inherited,
+                abandoned: abandoned.map(|other| other.path.clone()).collect(),
+            },
+            start,
         };
+        plan.check_hostname(setup)?;
+        Ok(plan)
+    }
 
+    fn check_hostname(&self, setup: &Setup) -> Result<(), Problem> {
+        let node = &setup.node().name;
         if setup.options.is_named_after_host
             && address::is_localhost_name(node)
-            && let Some(path) = plan.current_path()
+            && let Some(path) = self.current_path()
             && let Some(last) = snapshot::node_name(path)
             && !address::is_localhost_name(&last)
         {
@@ -93,124 +96,118 @@ impl Plan {
             )
             .into());
         }
-        Ok(plan)
+        Ok(())
     }
 
-    fn configured(
-        path: Option<PathBuf>,
-        defaults: Option<(DefaultSnapshots, &Keyring)>,
-    ) -> Result<Plan, Problem> {
-        let mut to_rename = None;
-        let default = match defaults {
-            None => None,
-            Some((snapshots, keys)) if path.as_deref().is_some_and(snapshot::is_vacant) => {
-                match find_own(&snapshots, keys)? {
-                    None => {
-                        // An agent that still runs has not been renamed.
-                        let renamed =
-                            find_renamed(&snapshots, keys)?.filter(|path| !snapshot::is_locked(path));
-                        to_rename = Some(snapshots);
-                        renamed
-                    }
-                    own => own,
-                }
-            }
-            Some((snapshots, keys)) => snapshots.find(keys).ok().flatten(),
-        };
-        Ok(Plan::Configured {
-            path,
-            default,
-            to_rename,
-        })
-    }
-
-    fn by_default(snapshots: DefaultSnapshots, keys: &Keyring) -> Result<Plan, Problem> {
-        if let Some(path) = find_own(&snapshots, keys)? {
-            return Ok(Plan::Existing(path));
+    /// Where the snapshot is before [`SnapshotPlan::apply`].
+    pub fn current_path(&self) -> Option<&Path> {
+        let own = self.own.as_ref().map(|own| own.path.as_path());
+        match self.start.setting {
+            Setting::Default => own,
+            Setting::Off => None,
+            Setting::Vacant(_) => own.or(self.configured.as_deref()),
+            Setting::Occupied(_) => self.configured.as_deref(),
         }
+    }
 
-        let renamed = find_renamed(&snapshots, keys)?;
-        if let (None, Some(path)) = (&renamed, snapshots.find_any()) {
+    /// Completes a move of the agent's snapshot that was interrupted. Returns true if there was one, and the plan is
+    /// therefore out of date.
+    pub fn finish_interrupted_move(&self) -> Result<bool, OpenError> {
+        let own = self.own.as_ref().or(self.unconfirmed.as_ref());
+        let Some((from, to)) = own.and_then(|own| own.unfinished_move.as_ref()) else {
+            return Ok(false);
+        };
+        placement::finish_move(from, to)?;
+        Ok(true)
+    }
+
+    /// Asks the members of a snapshot that has never had the agent's key whether they use that key.
+    pub async fn confirm_key(&mut self, setup: &Setup) {
+        let Some(candidate) = self.unconfirmed.take() else {
+            return;
+        };
+        if setup.driver.is_key_confirmed_by(&candidate.path).await {
+            let path = candidate.path.display();
+            info!(target: "agent", "The members in the snapshot {path} use the configured key, so the agent continues from it");
+            self.own = Some(candidate);
+        } else {
             warn!(
                 target: "agent",
-                "This key does not open the snapshot {}, so the agent starts as a new member, and skips the events \
-                 that it has missed",
-                path.display()
+                "The snapshot {0} has never had this key, and none of its members has confirmed it. The agent starts as a \
+                 new member, and skips the events that it has missed. To continue from that snapshot instead, set \
+                 -snapshot={0}",
+                candidate.path.display()
             );
         }
-        Ok(Plan::New { snapshots, renamed })
     }
 
-    /// Where the snapshot is before [`Plan::apply`].
-    pub fn current_path(&self) -> Option<&Path> {
-        match self {
-            Plan::Configured {
-                path: Some(path),
-                default: Some(default),
-                ..
-            } if snapshot::is_vacant(path) => Some(default),
-            Plan::Configured { path, .. } | Plan::New { renamed: path, .. } => path.as_deref(),
-            Plan::Existing(path) => Some(path),
-            Plan::Unavailable(_) => None,
-        }
-    }
+    /// Puts the snapshot's directory in its place, and completes `setup`. Call this once the previous agent has exited.
+    pub fn apply(mut self, setup: &mut Setup) -> Result<Placement, OpenError> {
+        let mut placement = Placement {
+            agent: self.start.agent.clone(),
+            bypassed: None,
+            unavailable: None,
+        };
 
-    /// Puts the snapshot's directory in its place. Call this once the previous agent has exited.
-    pub fn apply(self, setup: &Setup) -> Result<Placement, OpenError> {
-        let mut placement = Placement::default();
-        match (self, &setup.driver.endpoint.keyring) {
-            (
-                Plan::Configured {
-                    path,
-                    mut default,
-                    to_rename,
-                },
-                keys,
-            ) => {
-                // The link that the move leaves must have the name under which the agent looks for it.
-                if let (Some(from), Some(snapshots), Some(keys)) = (&default, to_rename, keys) {
-                    default = Some(snapshots.rename(from, keys)?);
-                }
-                if let (Some(from), Some(to)) = (&default, &path)
-                    && snapshot::is_vacant(to)
-                {
-                    snapshot::relocate(from, to)?;
-                    info!(target: "agent", "Moved the snapshot from {} to {}", from.display(), to.display());
-                }
-                if let Some(path) = &path {
-                    binding(setup).update(path);
-                }
-                placement.path = path;
-                placement.bypassed = default;
+        let own = self.own.as_ref();
+        setup.snapshot = match (&self.start.setting, own) {
+            (Setting::Default, Some(own)) => Some(own.path.clone()),
+            (Setting::Default, None) => self.create(setup).unwrap_or_else(|reason| {
+                placement.unavailable = Some(reason);
+                None
+            }),
+            (Setting::Vacant(to), Some(own)) => {
+                placement::relocate(own, &self.start, to)?;
+                info!(target: "agent", "Moved the snapshot from {} to {}", own.path.display(), to.display());
+                self.configured.clone()
             }
-            (Plan::Existing(path), _) => placement.path = Some(path),
-            (Plan::New { snapshots, renamed }, Some(keys)) => {
-                let renamed = renamed.map(|from| snapshots.rename(&from, keys));
-                match renamed {
-                    Some(Ok(path)) => placement.path = Some(path),
-                    // An agent that still runs has not been renamed.
-                    None | Some(Err(OpenError::InUse { .. })) => match snapshots.create(keys) {
-                        Ok(path) => placement.path = Some(path),
-                        Err(error) => placement.unavailable = Some(error.to_string().into()),
-                    },
-                    Some(Err(error)) => return Err(error),
+            _ => self.configured.clone(),
+        };
+
+        if let Some(own) = own.filter(|own| !snapshot::is_vacant(&own.path)) {
+            let note = match &self.start.setting {
+                Setting::Default => None,
+                Setting::Off => Some(Note::None),
+                Setting::Vacant(path) | Setting::Occupied(path) => {
+                    (*path != snapshot::resolved(&own.path)).then(|| Note::Path(path.clone()))
                 }
-            }
-            (Plan::New { .. }, None) => {}
-            (Plan::Unavailable(reason), _) => placement.unavailable = Some(reason),
+            };
+            placement.bypassed = note.map(|note| (own.path.clone(), note));
         }
+
+        if let Some(path) = &setup.snapshot {
+            let is_default = self.start.setting == Setting::Default;
+            let has_card = is_default || own.is_some() || placement::has_card(path);
+            self.history.agent = has_card.then_some(self.start.agent);
+            let path = snapshot::resolved(path);
+            self.history
+                .abandoned
+                .retain(|other| snapshot::resolved(other) != path);
+        }
+        setup.driver.key_history = self.history;
         Ok(placement)
+    }
+
+    /// Creates a default snapshot if the agent has a key, or returns the reason why it cannot.
+    fn create(&self, setup: &Setup) -> Result<Option<PathBuf>, Problem> {
+        let Some(ring) = &setup.driver.endpoint.keyring else {
+            return Ok(None);
+        };
+        let state = self
+            .state_directory
+            .as_ref()
+            .ok_or("this user has no home directory")?;
+        let created = placement::create(state, &self.start.agent, ring.primary().fingerprint());
+        created.map(Some).map_err(|error| error.to_string().into())
     }
 }
 
 impl Placement {
-    /// Warns if the agent has no default snapshot, or marks the one that it does not use as out of date. Call this once the
-    /// agent is sure to run. Returns the error for new keys, if the agent could not keep them.
+    /// Warns if the agent has no default snapshot, or notes on the one that it does not use where it runs. Call this once
+    /// the agent is sure to run. Returns the error for new keys, if the agent could not keep them.
     pub fn confirm(self, options: &Options) -> Option<String> {
-        let canonical = |path: &PathBuf| path.canonicalize().ok();
-        if let Some(default) = &self.bypassed
-            && canonical(default) != self.path.as_ref().and_then(canonical)
-            && let Err(error) = snapshot::mark_bypassed(default)
+        if let Some((default, note)) = self.bypassed
+            && let Err(error) = placement::leave_note(&default, &self.agent, note)
         {
             warn!(
                 target: "agent",
@@ -233,9 +230,6 @@ impl Placement {
     }
 }
 
-const UNAVAILABLE_ADVICE: &str =
-    "Start it with -snapshot=DIR, or with -snapshot= to keep new keys in memory only";
-
 /// The settings with which the agent opens the snapshot at this path.
 pub(crate) fn config(setup: &Setup, path: &Path) -> SnapshotConfig {
     let options = &setup.options;
@@ -248,7 +242,7 @@ pub(crate) fn config(setup: &Setup, path: &Path) -> SnapshotConfig {
     };
     SnapshotConfig {
         rejoin,
-        binding: options.snapshot_path.is_empty().then(|| binding(setup)),
+        is_default: options.snapshot_path.is_empty(),
         ..SnapshotConfig::new(path, &setup.node().name)
     }
 }
@@ -264,93 +258,30 @@ pub(crate) fn seeds_hash(options: &Options) -> SeedsHash {
     SeedsHash::of(seeds.map(String::as_str))
 }
 
-/// The configured bind address, without the address that `-iface` finds at each start.
-fn binding(setup: &Setup) -> Binding {
-    Binding {
-        address: address::parse_bind(&setup.options.bind).unwrap_or(setup.bind),
-        label: setup.options.label.clone(),
-    }
+fn configured_path(options: &Options) -> Option<PathBuf> {
+    (!options.snapshot_path.is_empty()).then(|| PathBuf::from(&options.snapshot_path))
 }
 
-/// The agent's default snapshot for these keys. Fails if they have created one and have been retired since, or if it
-/// has been moved to a path that is missing.
-fn find_own(snapshots: &DefaultSnapshots, keys: &Keyring) -> Result<Option<PathBuf>, Problem> {
-    let found = snapshots.find(keys).map_err(|error| error.to_string())?;
-    if found.is_none()
-        && let Some(path) = snapshots.find_created_with(keys)
-    {
-        return Err(format!(
-            "the configured key has been replaced, and no longer opens the snapshot {}; configure the cluster's current \
-             key. Only if the cluster uses the old key again, delete that directory",
-            path.display()
-        )
-        .into());
-    }
-    if found.is_none()
-        && let Some(link) = snapshots.find_broken_link()
-    {
-        return Err(broken_link_error(&link));
-    }
-    Ok(found)
-}
-
-fn find_renamed(snapshots: &DefaultSnapshots, keys: &Keyring) -> Result<Option<PathBuf>, Problem> {
-    let found = snapshots.find_under_other_name(keys);
-    found.map_err(|error| error.to_string().into())
-}
-
-fn broken_link_error(link: &Path) -> Problem {
-    format!(
-        "the snapshot was moved, but the link {} leads to none; mount its volume, or delete the link to start as a \
-         new member",
-        link.display()
-    )
-    .into()
-}
-
-fn lost_key_error(snapshot: &Path) -> Problem {
-    format!(
-        "this agent has no key, but it has run with one before, as its snapshot {} shows; configure the key, or start \
-         with -snapshot= to run without encryption",
-        snapshot.display()
-    )
-    .into()
-}
-
-/// The directory for the state of this user's programs, or the reason why the agent has none.
-fn state_directory() -> Result<PathBuf, Problem> {
-    let of_service = std::env::var_os("STATE_DIRECTORY").and_then(|all| std::env::split_paths(&all).next());
-    let state = match of_service.filter(|path| !path.as_os_str().is_empty()) {
-        Some(path) => path,
-        None => {
-            let base = etcetera::choose_base_strategy().map_err(|_| "this user has no home directory")?;
-            // Windows has no state directory. Its cache directory is %LOCALAPPDATA%, which does not roam to other hosts.
-            base.state_dir().unwrap_or_else(|| base.cache_dir())
-        }
+fn describe_start(setup: &Setup, predecessor: Predecessor) -> Start {
+    let options = &setup.options;
+    let setting = match configured_path(options) {
+        Some(path) if snapshot::is_vacant(&path) => Setting::Vacant(snapshot::resolved(&path)),
+        Some(path) => Setting::Occupied(snapshot::resolved(&path)),
+        None if options.has_snapshot_setting() => Setting::Off,
+        None => Setting::Default,
+    };
+    let keys = match &setup.driver.endpoint.keyring {
+        None => ConfiguredKeys::None,
+        Some(ring) if setup.driver.keyring_file.is_some() => ConfiguredKeys::File(ring.clone()),
+        Some(ring) => ConfiguredKeys::Key(ring.primary().clone()),
     };
 
-    let state = std::path::absolute(&state).unwrap_or(state);
-    let existing = snapshot::nearest_existing(&state);
-    if belongs_to_other_user(existing) {
-        return Err(format!("{} belongs to another user", existing.display()).into());
+    // The address that `-iface` finds can differ at each start.
+    let address = address::parse_bind(&options.bind).unwrap_or(setup.bind);
+    Start {
+        agent: AgentIdentity::new(&setup.node().name, address, &options.label),
+        keys,
+        setting,
+        ignores_locks: predecessor == Predecessor::MayRun,
     }
-    Ok(state)
-}
-
-/// True if an ordinary user other than the agent's owns the path, as after `sudo -E`. That user could replace the snapshot,
-/// and would find files of root in their home.
-#[cfg(unix)]
-fn belongs_to_other_user(path: &Path) -> bool {
-    use std::os::unix::fs::MetadataExt;
-
-    const FIRST_ORDINARY_UID: u32 = if cfg!(target_os = "macos") { 501 } else { 1000 };
-    // In a user namespace, this is the owner of all files whose user is not mapped.
-    const NOBODY: u32 = 65534;
-    let is_other = |uid| uid >= FIRST_ORDINARY_UID && uid != NOBODY && uid != nix::unistd::geteuid().as_raw();
-    path.metadata().is_ok_and(|metadata| is_other(metadata.uid()))
-}
-
-#[cfg(not(unix))]
-fn belongs_to_other_user(_: &Path) -> bool {
-    false
 }

@@ -16,9 +16,8 @@ use crate::status::{Status, format_timestamp};
 use fyrd_core::node::Reach;
 use fyrd_core::serf::Stats;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{
-    KEY_USAGE_LIMIT, KeyStoreStatus, LocalKey, NodeStatus, ROTATE_KEY_ADVICE, Stopped,
-};
+use fyrd_runtime::driver::{KEY_USAGE_LIMIT, LocalKey, NodeStatus, ROTATE_KEY_ADVICE, Stopped};
+use fyrd_runtime::keys::KeyStoreStatus;
 use fyrd_runtime::members::list_trust::{self, User};
 use fyrd_runtime::members::reach;
 use fyrd_runtime::members::ready::is_drained;
@@ -29,10 +28,6 @@ use fyrd_runtime::snapshot::{self, State};
 pub(crate) async fn collect(agent: &AgentState, shows_commands: bool) -> Result<Groups, Stopped> {
     let driver = &agent.driver;
     let node = driver.status().await?;
-    if node.has_unstored_state {
-        // A Lamport time that a client has seen must not go back after a crash.
-        driver.wait_for_snapshot().await?;
-    }
     let key_store = driver.key_store().status().await;
     let status = agent.status(node);
     let node = &status.node;
@@ -178,6 +173,10 @@ fn add_fyrd(out: &mut Groups, agent: &AgentState, status: &Status) {
         // Cached, because it takes a system call.
         static UID: LazyLock<nix::unistd::Uid> = LazyLock::new(nix::unistd::geteuid);
         out.add(stats::UID.key, *UID);
+
+        use std::hash::{BuildHasher, RandomState};
+        static INSTANCE: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
+        out.add(stats::INSTANCE.key, format_args!("{:016x}", *INSTANCE));
     }
 }
 
@@ -198,10 +197,7 @@ fn add_encryption(out: &mut Groups, agent: &AgentState, status: &Status, store: 
     out.add_some("step_warning", status.encryption_warning);
     out.add_some("stored_keyring", store.stored_keyring_note);
     out.add_some(stats::RESTART_WARNING.key, store.restart_warning);
-    if !node.restarting.is_empty() {
-        let names: Vec<&str> = node.restarting.iter().map(|name| &**name).collect();
-        out.add(stats::RESTARTING.key, names.join(", "));
-    }
+    out.add(stats::OFFLINE_KEY_HOLDERS.key, node.offline_key_holders);
     let host_key = agent.host_keys.as_ref().map(|hosts| hosts.own().fingerprint());
     out.add_some(stats::HOST_KEY.key, host_key);
     out.add_some(stats::KEY_REFUSED_BY.key, node.key_refused_by.as_ref());

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use chrono::{DateTime, Local};
+use jiff::Timestamp;
 use tokio::time::sleep_until;
 
 use super::Metrics;
@@ -50,7 +50,7 @@ pub async fn run(metrics: Metrics, driver: Handle, mut events: Subscription) {
                     return;
                 }
                 metrics.flush();
-                next = Instant::now() + time_until_next_fetch(metrics.has_exporters(), Local::now());
+                next = Instant::now() + time_until_next_fetch(metrics.has_exporters(), Timestamp::now());
             }
             () = dump_signal.next() => print_to_stderr(metrics.dump()),
         }
@@ -59,12 +59,12 @@ pub async fn run(metrics: Metrics, driver: Handle, mut events: Subscription) {
 
 /// The time until statistics are fetched again. If they are not exported, one fetch for each in-memory
 /// interval is enough, and the process wakes up less often.
-fn time_until_next_fetch(is_exported: bool, now: DateTime<Local>) -> Duration {
+fn time_until_next_fetch(is_exported: bool, now: Timestamp) -> Duration {
     if is_exported {
         return EXPORT_INTERVAL;
     }
     let into = Duration::from_millis(
-        now.timestamp_millis()
+        now.as_millisecond()
             .rem_euclid(INTERVAL_LENGTH.as_millis() as i64) as u64,
     );
     let left = INTERVAL_LENGTH.saturating_sub(into + FETCH_LEAD_TIME);
@@ -298,11 +298,7 @@ mod tests {
     /// Without an exporter, they are fetched shortly before each in-memory interval ends.
     #[test]
     fn statistics_are_fetched_more_often_if_metrics_are_exported() {
-        let at = |millis: i64| {
-            DateTime::from_timestamp_millis(millis)
-                .unwrap()
-                .with_timezone(&Local)
-        };
+        let at = |millis: i64| Timestamp::from_millisecond(millis).unwrap();
         let wait = |millis: i64| time_until_next_fetch(false, at(millis)).as_millis();
         assert_eq!(
             [0, 4_000, 9_899, 9_901, 19_950].map(wait),
@@ -339,7 +335,7 @@ mod tests {
         };
         record_event_metrics(&metrics, &user, &mut failures);
 
-        let now = chrono::Local::now() + Duration::from_secs(10);
+        let now = Timestamp::now() + Duration::from_secs(10);
         let dump = metrics.0.borrow().intervals.dump(now);
         let counts: Vec<String> = dump
             .lines()

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
-use chrono::{DateTime, Local};
+use jiff::Timestamp;
 
 use super::MetricKind;
 use crate::go;
@@ -42,7 +42,7 @@ struct Interval {
 #[derive(Debug)]
 struct AggregatedMetric {
     tally: Tally,
-    last_updated: DateTime<Local>,
+    last_updated: Timestamp,
     /// The process's uptime at the last update. Go prints it in timestamps, as `m=+...`.
     uptime: Duration,
 }
@@ -57,7 +57,7 @@ impl MetricHistory {
     }
 
     /// Adds a value to the current interval. Returns false if the name is new and there are already too many.
-    pub fn record(&mut self, now: DateTime<Local>, kind: MetricKind, name: &str, tally: &Tally) -> bool {
+    pub fn record(&mut self, now: Timestamp, kind: MetricKind, name: &str, tally: &Tally) -> bool {
         let uptime = self.started.elapsed();
         let interval = self.current_interval(now);
         if kind == MetricKind::Gauge {
@@ -86,7 +86,7 @@ impl MetricHistory {
     }
 
     /// Formats all intervals that have ended by `now`.
-    pub fn dump(&self, now: DateTime<Local>) -> String {
+    pub fn dump(&self, now: Timestamp) -> String {
         let current = interval_start(now);
         let mut text = String::new();
         for interval in self
@@ -100,7 +100,7 @@ impl MetricHistory {
         text
     }
 
-    fn current_interval(&mut self, now: DateTime<Local>) -> &mut Interval {
+    fn current_interval(&mut self, now: Timestamp) -> &mut Interval {
         let begin = interval_start(now);
         // If the clock was set back, the last interval simply continues.
         if self
@@ -123,10 +123,7 @@ impl MetricHistory {
 
 impl Interval {
     fn dump(&self, out: &mut String) -> std::fmt::Result {
-        let begin = DateTime::from_timestamp(self.start_unix_secs, 0)
-            .unwrap_or_default()
-            .with_timezone(&Local);
-        let begin = go::time(&begin);
+        let begin = go::time(Timestamp::from_second(self.start_unix_secs).unwrap_or_default());
         for (name, value) in &self.gauges {
             writeln!(out, "[{begin}][G] '{name}': {value:.3}")?;
         }
@@ -153,7 +150,7 @@ impl AggregatedMetric {
         };
         let seconds = self.uptime.as_secs();
         let nanos = self.uptime.subsec_nanos();
-        let updated = go::time(&self.last_updated);
+        let updated = go::time(self.last_updated);
         format!("Count: {count} {spread}Sum: {sum:.3} LastUpdated: {updated} m=+{seconds}.{nanos:09}")
     }
 }
@@ -174,18 +171,16 @@ fn get_or_insert_bounded<'a, T>(
     all.get_mut(name)
 }
 
-fn interval_start(time: DateTime<Local>) -> i64 {
-    time.timestamp().div_euclid(INTERVAL_SECS) * INTERVAL_SECS
+fn interval_start(time: Timestamp) -> i64 {
+    time.as_second().div_euclid(INTERVAL_SECS) * INTERVAL_SECS
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn at(seconds: i64) -> DateTime<Local> {
-        DateTime::from_timestamp(1_800_000_000 + seconds, 500_000_000)
-            .unwrap()
-            .with_timezone(&Local)
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::constant(1_800_000_000 + seconds, 500_000_000)
     }
 
     #[test]

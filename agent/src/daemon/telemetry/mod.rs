@@ -12,7 +12,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Instant;
 
-use chrono::{DateTime, Local};
+use jiff::Timestamp;
 
 use crate::go::printable::may_break_line;
 use crate::http::Totals;
@@ -95,7 +95,7 @@ impl Metrics {
 
     /// Formats the metrics of all completed ten-second intervals.
     pub fn dump(&self) -> String {
-        self.0.borrow().intervals.dump(Local::now())
+        self.0.borrow().intervals.dump(Timestamp::now())
     }
 
     /// The totals since the start. They were last updated by [`fetch`].
@@ -118,7 +118,7 @@ impl Metrics {
             None
         };
         let name = full_name(host, name);
-        let now: DateTime<Local> = Local::now();
+        let now = Timestamp::now();
         if inner.intervals.record(now, kind, &name, tally) {
             for exporter in &mut inner.exporters {
                 exporter.record(kind, &name, tally);
@@ -177,7 +177,7 @@ mod tests {
         let inner = metrics.0.borrow();
         let all = inner
             .intervals
-            .dump(Local::now() + std::time::Duration::from_secs(10));
+            .dump(Timestamp::now() + std::time::Duration::from_secs(10));
         assert!(all.contains("[G] 'serf-agent.runtime.x': 1.000\n"), "{all}");
         assert!(!all.contains("serf-agent.c"), "{all}");
     }

@@ -5,6 +5,7 @@
 
 use std::fmt::Write;
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
@@ -32,6 +33,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The timeout for opening a connection, and for sending a packet.
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time for which a statsd address may refuse the first datagram before it is taken to have a server.
+const REFUSAL_WAIT: Duration = Duration::from_secs(1);
+
+/// The interval at which the preferred address of a statsd server is tried again. Another address may drop all datagrams
+/// without an error.
+const FALLBACK_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The maximum number of lines that are sent for one sample metric at a time. The core keeps only aggregates,
 /// not each value, so the lines are the minimum, the maximum, and repeats of the mean of the other values.
@@ -119,8 +127,28 @@ struct Server {
 }
 
 enum Connection {
-    Udp(UdpSocket),
+    Udp {
+        socket: UdpSocket,
+        /// The time to choose again, if this is not the server's first address.
+        expires: Option<Instant>,
+    },
     Tcp(TcpStream),
+}
+
+impl Connection {
+    async fn send(&mut self, packet: &str) -> io::Result<()> {
+        let sent = async {
+            match self {
+                Connection::Udp { socket, .. } => socket.send(packet.as_bytes()).await.map(drop),
+                Connection::Tcp(stream) => stream.write_all(packet.as_bytes()).await,
+            }
+        };
+        timeout(TIMEOUT, sent).await.map_err(|_| timed_out())?
+    }
+
+    fn has_expired(&self, now: Instant) -> bool {
+        matches!(self, Connection::Udp { expires: Some(at), .. } if *at <= now)
+    }
 }
 
 impl Server {
@@ -147,7 +175,7 @@ impl Server {
     fn record_send_result(&mut self, sent: io::Result<()>, now: Instant) {
         let what = self.protocol_name;
         let addr = &self.addr;
-        let is_udp = matches!(self.connection, Some(Connection::Udp(_)));
+        let is_udp = matches!(self.connection, Some(Connection::Udp { .. }));
 
         match sent {
             Ok(()) if self.is_reachable => {}
@@ -174,37 +202,58 @@ impl Server {
     }
 
     async fn send(&mut self, packet: &str) -> io::Result<()> {
-        let connection = match &mut self.connection {
-            Some(connection) => connection,
-            none => none.insert(connect(self.protocol_name, &self.addr).await?),
-        };
-        let sent = async {
-            match connection {
-                Connection::Udp(socket) => socket.send(packet.as_bytes()).await.map(drop),
-                Connection::Tcp(stream) => stream.write_all(packet.as_bytes()).await,
+        self.connection
+            .take_if(|connection| connection.has_expired(Instant::now()));
+        match &mut self.connection {
+            Some(connection) => connection.send(packet).await,
+            None => {
+                self.connection = Some(connect(self.protocol_name, &self.addr, packet).await?);
+                Ok(())
             }
-        };
-        timeout(TIMEOUT, sent).await.map_err(|_| timed_out())?
+        }
     }
 }
 
-async fn connect(what: &str, addr: &str) -> io::Result<Connection> {
+/// Opens a connection, and sends the first packet.
+async fn connect(what: &str, addr: &str, packet: &str) -> io::Result<Connection> {
     if what == "statsite" {
         let stream = dial::dial_tcp(addr, TIMEOUT).await.map_err(io::Error::other)?;
-        return Ok(Connection::Tcp(stream));
+        let mut connection = Connection::Tcp(stream);
+        return connection.send(packet).await.map(|()| connection);
     }
 
     let connecting = async {
         let (host, port) = address::split(addr, None).map_err(io::Error::other)?;
         let found = dial::resolve(&host, port).await.unwrap_or_default();
-        let first = found.first().ok_or_else(|| io::Error::other("no such host"))?;
-        let addr = dial::wildcard_to_loopback(*first);
-        let any = if addr.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        let socket = UdpSocket::bind(any).await?;
-        socket.connect(addr).await?;
-        Ok(Connection::Udp(socket))
+        connect_udp(&found, packet).await
     };
     timeout(TIMEOUT, connecting).await.map_err(|_| timed_out())?
+}
+
+/// Sends the packet to the first of these addresses that has a route and does not refuse it.
+async fn connect_udp(addresses: &[SocketAddr], packet: &str) -> io::Result<Connection> {
+    let mut first_error = None;
+    for addr in addresses {
+        match open_udp(dial::wildcard_to_loopback(*addr), packet, addresses.len() > 1).await {
+            Ok(socket) => {
+                let expires = first_error.map(|_| Instant::now() + FALLBACK_LIFETIME);
+                return Ok(Connection::Udp { socket, expires });
+            }
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| io::Error::other("no such host")))
+}
+
+async fn open_udp(addr: SocketAddr, packet: &str, awaits_refusal: bool) -> io::Result<UdpSocket> {
+    let any = if addr.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let socket = UdpSocket::bind(any).await?;
+    socket.connect(addr).await?;
+    socket.send(packet.as_bytes()).await?;
+    if awaits_refusal && let Ok(Err(refusal)) = timeout(REFUSAL_WAIT, socket.recv(&mut [0])).await {
+        return Err(refusal);
+    }
+    Ok(socket)
 }
 
 fn timed_out() -> io::Error {
@@ -254,7 +303,10 @@ mod tests {
 
         for _ in 0..10 {
             let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-            server.connection = Some(Connection::Udp(socket));
+            server.connection = Some(Connection::Udp {
+                socket,
+                expires: None,
+            });
             server.record_send_result(Ok(()), now);
             now += Duration::from_secs(1);
             server.record_send_result(refused(), now);
@@ -262,12 +314,43 @@ mod tests {
         }
         assert_eq!(lines.count(), 1);
 
-        server.connection = Some(Connection::Udp(UdpSocket::bind("127.0.0.1:0").await.unwrap()));
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        server.connection = Some(Connection::Udp {
+            socket,
+            expires: None,
+        });
         for _ in 0..10 {
             server.record_send_result(Ok(()), now);
             now += Duration::from_secs(1);
         }
         assert_eq!(lines.count(), 2);
+    }
+
+    /// Wine does not report the refusal.
+    #[cfg(unix)]
+    #[tokio::test(flavor = "current_thread")]
+    async fn the_next_address_is_used_for_a_while_if_the_first_refuses() {
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let (open, closed) = (server.local_addr().unwrap(), "127.0.0.1:1".parse().unwrap());
+
+        for (addresses, is_fallback) in [([closed, open], true), ([open, closed], false)] {
+            let connection = connect_udp(&addresses, "first").await.unwrap();
+            let mut received = [0; 8];
+            let length = timeout(TIMEOUT, server.recv(&mut received))
+                .await
+                .unwrap()
+                .unwrap();
+            assert_eq!(&received[..length], b"first");
+            assert!(!connection.has_expired(Instant::now()));
+            assert_eq!(
+                connection.has_expired(Instant::now() + FALLBACK_LIFETIME),
+                is_fallback
+            );
+            assert!(
+                matches!(connection, Connection::Udp { socket, .. } if socket.peer_addr().unwrap() == open)
+            );
+        }
+        assert!(connect_udp(&[closed, closed], "first").await.is_err());
     }
 
     #[test]

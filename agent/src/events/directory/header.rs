@@ -97,7 +97,7 @@ fn key_and_value(comment: &str) -> Option<(&str, &str)> {
 fn intended_key(line: &str, is_comment: bool) -> Option<(String, bool)> {
     static LINE: LazyLock<Regex> = LazyLock::new(|| {
         pattern(&format!(
-            r"(?i)^\W*(?:rem\s+)?fyrd([-_ ]|{PASTED_DASH})(on|of|at|once|timeout)\s*([:=]|\s\w.*|$)"
+            r"(?i)^\W*(?:rem\s+)?fyrd([-_ ]|{PASTED_DASH})(on|of|at|once|required|timeout)\s*([:=]|\s\w.*|$)"
         ))
     });
     let (_, [mark, key, rest]) = LINE.captures(line)?.extract();

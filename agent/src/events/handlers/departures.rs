@@ -2,17 +2,15 @@
 //! updates need none, because a restarted agent reports every live member as a join.
 //!
 //! The entry has the kind of the event as its name, and the members as its payload. A suffix on the handler's
-//! digest marks it. Releases that take every queued entry for a user event find no such handler, and drop it.
+//! digest marks it.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use fyrd_core::serf::MemberEventKind::{self, Failed, Leave, Reap};
+use crate::events::coalesce::DEPARTURES;
 use fyrd_core::serf::{Event, Member, MemberStatus, RawAddr, Tags};
 use fyrd_runtime::snapshot::{HandlerId, HandlerIdentity, Payload, Run, Stage};
-
-const KINDS: [MemberEventKind; 3] = [Leave, Failed, Reap];
 
 const DIGEST_SUFFIX: &[u8] = b"departure";
 
@@ -30,7 +28,7 @@ struct StoredMember {
 
 /// True if the event is the leave, failure or reap of members.
 pub(crate) fn is_departure(event: &Event) -> bool {
-    matches!(event, Event::Member { kind, .. } if KINDS.contains(kind))
+    matches!(event, Event::Member { kind, .. } if DEPARTURES.contains(kind))
 }
 
 /// Splits this host's own leave off a departure that coalescing has merged it with. The own leave must run
@@ -87,7 +85,7 @@ pub(super) fn decode(run: &Run) -> Option<(HandlerId, Event)> {
         digest: marked.digest.strip_suffix(DIGEST_SUFFIX)?.to_vec(),
         label: marked.label.clone(),
     });
-    let kind = KINDS.into_iter().find(|kind| kind.as_str() == run.name)?;
+    let kind = DEPARTURES.into_iter().find(|kind| kind.as_str() == run.name)?;
 
     // Scripts see only the stored fields, so the others are placeholders.
     let restored = |member: StoredMember| {
@@ -110,6 +108,7 @@ pub(super) fn decode(run: &Run) -> Option<(HandlerId, Event)> {
 mod tests {
     use super::*;
     use crate::events::environment::{standard_input, variables};
+    use fyrd_core::serf::MemberEventKind::{self, Leave};
 
     fn event(kind: MemberEventKind, names: &[&str]) -> Arc<Event> {
         let member = |name: &&str| Member {
@@ -140,7 +139,7 @@ mod tests {
                 variables(event, "a", &Tags::new(), Default::default()),
             )
         };
-        for kind in KINDS {
+        for kind in DEPARTURES {
             let event = event(kind, &["b", "c\n"]);
             let run = encode(&handler(), &event, "a").unwrap();
             assert_ne!(run.handler.as_ref().unwrap().digest, handler().digest);

@@ -1,24 +1,19 @@
-//! Keeps a handler from the handler directory while its file is missing or not executable for a moment, as it
-//! is when a deployment deletes the file and writes it again.
+//! Keeps a handler from the handler directory while its file is missing or cannot run for a moment, as
+//! when a deployment writes the file again.
 //!
 //! The scan of the directory and all runs of a handler share one grace period, which begins when the first of
 //! them misses the file.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::time::sleep;
 use tracing::info;
 
 use super::skipped::SkipReason;
 use super::{Handler, Shared};
-use crate::events::directory;
+use crate::events::directory::{self, CurrentFile, MISSING_FILE_GRACE, MISSING_FILE_POLL_INTERVAL};
 use fyrd_core::serf::Event;
-
-/// How long a handler is kept, and its runs wait, while its file is missing or not executable.
-const MISSING_FILE_GRACE: Duration = Duration::from_secs(10);
-
-const MISSING_FILE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a run's wait for its handler's file.
 pub(super) enum FileWait {
@@ -31,16 +26,15 @@ pub(super) enum FileWait {
 }
 
 impl Handler {
-    /// Records that the handler's file is missing or not executable. Returns true during the grace period.
+    /// Records that the handler's file is missing or cannot run. Returns true during the grace period.
     pub(super) fn record_missing_file(&self) -> bool {
         if let Some(since) = self.file_missing_since.get() {
             return since.elapsed() < MISSING_FILE_GRACE;
         }
         self.file_missing_since.set(Some(Instant::now()));
-        self.has_missed_file.set(true);
         info!(
             target: "agent",
-            "The file of handler '{}' is missing or not executable; waiting up to {MISSING_FILE_GRACE:?} for it",
+            "The file of handler '{}' is missing or cannot run; waiting up to {MISSING_FILE_GRACE:?} for it",
             self.id.label
         );
         true
@@ -53,7 +47,13 @@ impl Handler {
         let Some(file) = &self.spec.file else {
             return FileWait::Ready(Arc::clone(event));
         };
-        while !directory::wait_until_written(file).await {
+        let spec = loop {
+            // The file may have changed since the scan: it can have another header, none, or unsafe permissions.
+            match directory::current_file(file, &self.spec).await {
+                CurrentFile::Handler(spec) => break *spec,
+                CurrentFile::Retired => return FileWait::Lost(SkipReason::FileMissing),
+                CurrentFile::Unusable => {}
+            }
             if !self.record_missing_file() || matches!(**event, Event::Query { .. }) {
                 return FileWait::Lost(SkipReason::FileMissing);
             }
@@ -61,15 +61,8 @@ impl Handler {
                 return FileWait::Interrupted;
             }
             sleep(MISSING_FILE_POLL_INTERVAL).await;
-        }
-        if !self.has_missed_file.get() {
-            return FileWait::Ready(Arc::clone(event));
-        }
-
-        // The file that has returned may have another header, none, or unsafe permissions.
-        let Some(spec) = directory::reread_handler(file, &self.spec).await else {
-            return FileWait::Lost(SkipReason::FileMissing);
         };
+
         self.file_missing_since.set(None);
         if spec == self.spec {
             return FileWait::Ready(Arc::clone(event));

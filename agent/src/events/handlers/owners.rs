@@ -27,7 +27,7 @@ use fyrd_core::serf::{Event, Member, MemberEventKind};
 use fyrd_core::swim::Outage;
 use fyrd_runtime::clock;
 use fyrd_runtime::members::owner::Quorum;
-use fyrd_runtime::snapshot::{RunId, Stage};
+use fyrd_runtime::snapshot::{Outcome, RunId, Stage};
 
 /// The once jobs of one handler that are not in its queue, because they are being coalesced, belong to
 /// another host, or have no known owner.
@@ -300,6 +300,7 @@ impl Job {
         match owner {
             Owner::Me => self.enqueue(shared),
             Owner::Other(owner) => {
+                self.record_outcome(shared, Outcome::OtherOwner, "");
                 shared.remove_stored_run(self.stored_id.take(), Removal::NotOwned);
                 handler.unqueued_jobs.borrow_mut().standby.remember_for_takeover(
                     clock::now(),
@@ -310,6 +311,7 @@ impl Job {
             Owner::Reassigned => self.skip(shared, SkipReason::SentWhileAbsent),
             Owner::Nobody => self.skip(shared, SkipReason::NoQuorum),
             Owner::Unknown if is_deferred_while_isolated(&self.event) => {
+                self.record_outcome(shared, Outcome::Queued, "");
                 let dropped = handler.unqueued_jobs.borrow_mut().standby.defer(self.detach());
                 if let Some(oldest) = dropped {
                     oldest.attach(&handler).skip(shared, SkipReason::Isolated);

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use tracing::warn;
 
 use super::removal::Removal;
+use super::results::UNSTARTED;
 use super::schedule::{Persistence, Schedule, Step, Ticket};
 use super::skipped::SkipReason;
 use super::{Handler, Shared};
 use fyrd_core::serf::Event;
-use fyrd_runtime::snapshot::{RunId, Stage};
+use fyrd_runtime::snapshot::{Outcome, RunId, Stage};
 
 /// Identifies the queue of a handler: the digest of its command line, and a number among the handlers that share it.
 pub(super) type Lane = (Vec<u8>, usize);
@@ -53,9 +54,11 @@ impl Job {
     /// confirms its quorum first.
     pub fn enqueue(self, shared: &Rc<Shared>) {
         if !self.handler.queue_usage.try_add(&self.event) {
+            self.record_outcome(shared, Outcome::Dropped, "the handler's queue was full");
             shared.remove_stored_run(self.stored_id, Removal::QueueFull(&self.handler));
             return;
         }
+        self.record_outcome(shared, Outcome::Queued, "");
         let lane = &self.handler.lane;
         let ticket = match *self.event {
             Event::Member { .. } => shared.schedule.borrow_mut().reserve_member_run(lane),
@@ -79,7 +82,16 @@ impl Job {
         } else {
             Removal::Lost(&self.handler, &self.event, reason)
         };
+        if matches!(removal, Removal::NotOwned) {
+            self.record_outcome(shared, Outcome::OtherOwner, "");
+        }
         shared.remove_stored_run(self.stored_id, removal);
+    }
+
+    /// Records the outcome of a run that has not started.
+    pub fn record_outcome(&self, shared: &Shared, outcome: Outcome, reason: &str) {
+        self.handler
+            .record_outcome(shared, &self.event, UNSTARTED, outcome, reason);
     }
 
     /// Records for the log that the shutdown has kept this run from starting. If it is stored, it stays so,

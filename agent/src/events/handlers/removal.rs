@@ -5,10 +5,11 @@
 
 use std::rc::Rc;
 
+use super::results::UNSTARTED;
 use super::skipped::SkipReason;
 use super::{Handler, Shared, increment};
 use fyrd_core::serf::Event;
-use fyrd_runtime::snapshot::{HandlerId, RunId};
+use fyrd_runtime::snapshot::{HandlerId, Outcome, RunId};
 
 /// The reason why a run is removed.
 #[derive(Clone, Copy)]
@@ -32,10 +33,6 @@ pub(super) enum Removal<'a> {
 impl Shared {
     /// Removes a run from the snapshot. A loss is counted and logged even if the run was not stored.
     pub(super) fn remove_stored_run(&self, id: Option<RunId>, reason: Removal<'_>) {
-        if let Some(id) = id {
-            self.edit_stored_runs(|edit| edit.remove(id));
-        }
-
         match reason {
             Removal::Finished | Removal::NotOwned | Removal::Superseded | Removal::Unmatched => {}
             Removal::QueueFull(handler) => handler.record_full_queue(),
@@ -43,7 +40,12 @@ impl Shared {
             Removal::Lost(handler, event, reason) => {
                 increment(&handler.dropped);
                 self.skipped_jobs.record(reason, handler, event);
+                handler.record_outcome(self, event, UNSTARTED, Outcome::Dropped, reason.as_str());
             }
+        }
+
+        if let Some(id) = id {
+            self.edit_stored_runs(|edit| edit.remove(id));
         }
     }
 }

@@ -143,7 +143,7 @@ impl Handlers {
     }
 
     /// The active handlers that stay although a scan has not found them, because their files could not be
-    /// read or have only just gone. An executable that is no longer a handler is not among them.
+    /// read, or have been unusable for only a moment. A file that no longer names an event is not among them.
     fn handlers_to_keep(&self, found: &HandlerDirectory) -> Vec<HandlerSpec> {
         let mut kept = Vec::new();
         for handler in &*self.active.borrow() {
@@ -154,7 +154,7 @@ impl Handlers {
                 continue;
             }
             let is_hidden = found.ignored.iter().any(|ignored| ignored.hides(spec));
-            let is_missing = found.executables.binary_search(file).is_err();
+            let is_missing = found.retired.binary_search(file).is_err();
             if is_hidden || (is_missing && handler.record_missing_file()) {
                 kept.push(spec.clone());
             }
@@ -209,7 +209,7 @@ mod tests {
             let directory = directory.path();
             fs::create_dir(directory.join("a")).unwrap();
             for name in ["a/user", "member-join", "query"] {
-                fs::write(directory.join(name), "").unwrap();
+                fs::write(directory.join(name), "#!/bin/sh\n").unwrap();
                 fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o755)).unwrap();
             }
             let host = TestHost::start("a", ClusterState::Single, &[]).await;

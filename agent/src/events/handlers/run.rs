@@ -23,7 +23,7 @@ use fyrd_core::serf::{Answer, Command, Event, NoAnswer, STREAM_ANSWER_MAX};
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::panics::isolate;
-use fyrd_runtime::snapshot::Stage;
+use fyrd_runtime::snapshot::{self, Stage};
 
 /// The number of output lines that each get a log line. All further output lines share one log line.
 const MAX_LOGGED_LINES: usize = 100;
@@ -31,6 +31,9 @@ const MAX_LOGGED_LINES: usize = 100;
 /// The signals with which another process stops a script: SIGHUP, SIGINT, SIGQUIT, SIGKILL and SIGTERM.
 /// Others, such as SIGSEGV or SIGPIPE, count as the script's own failure.
 const STOP_SIGNALS: [i32; 5] = [1, 2, 3, 9, 15];
+
+/// The outcomes of a run that is repeated after the restart.
+const RETRIED: &[snapshot::Outcome] = &[snapshot::Outcome::Failed, snapshot::Outcome::TimedOut];
 
 /// How a script has ended. The [`NoAnswer`] is the reason to report if its event is a query that gets no
 /// response.
@@ -123,6 +126,7 @@ impl Handler {
         if is_in_leave {
             job.keep_retry_entry();
         }
+        job.record_outcome(shared, snapshot::Outcome::Running, "");
         self.running.update(|running| running + 1);
         let exit = if is_once_job_in_leave {
             self.invoke_during_leave(shared, &mut job).await
@@ -140,6 +144,7 @@ impl Handler {
             ScriptExit::Killed => (NoAnswer::Failed, false),
         };
         if !is_finished && job.can_retry(shared) {
+            self.record_outcome(shared, &job.event, RETRIED, snapshot::Outcome::Queued, "");
             job.retry_after_restart(shared);
         } else {
             shared.remove_stored_run(job.retry_id, Removal::Finished);
@@ -167,6 +172,14 @@ impl Handler {
         let exit = isolate("a handler run", self.run_script(shared, job)).await;
         exit.unwrap_or_else(|_| {
             increment(&self.failed);
+            let running = [snapshot::Outcome::Running];
+            self.record_outcome(
+                shared,
+                &job.event,
+                &running,
+                snapshot::Outcome::Failed,
+                "internal error",
+            );
             ScriptExit::Failure(NoAnswer::Failed)
         })
     }
@@ -211,6 +224,7 @@ impl Handler {
             return ScriptExit::Detached;
         }
 
+        self.record_exit(shared, event, &outcome, begun.elapsed());
         self.log_output(event, &outcome);
         self.log_result(event, &outcome, begun.elapsed());
         match &outcome.result {

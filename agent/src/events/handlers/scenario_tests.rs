@@ -2,6 +2,7 @@
 //!
 //! See [`crate::events`] for the terms *run*, *job*, *owner* and *isolated*.
 
+use std::assert_matches;
 use std::io;
 use std::path::Path;
 
@@ -152,14 +153,12 @@ async fn user_event_that_does_not_fit_into_the_queue_is_not_kept_for_the_restart
 async fn configured_handlers_and_directory_handlers_are_replaced_independently() {
     let host = start_host().await;
     let configured = |text| handler(&host.journal_command(text));
-    // An old file, for which a run does not have to wait.
-    let from_file = |text, path: &str| HandlerSpec {
-        file: Some(path.into()),
-        ..configured(text)
-    };
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("user");
     let scan = |handlers| {
         let directory = HandlerDirectory {
             handlers,
+            retired: vec![path.clone()],
             ..HandlerDirectory::default()
         };
         host.handlers
@@ -172,9 +171,19 @@ async fn configured_handlers_and_directory_handlers_are_replaced_independently()
         host.journal().split_off(earlier)
     };
 
-    let file = from_file("file", "/bin/sh");
+    std::fs::write(&path, format!("#!/bin/sh\n{}\n", host.journal_command("file"))).unwrap();
+    std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let file = HandlerDirectory::read(directory.path())
+        .unwrap()
+        .handlers
+        .remove(0);
+    let deleted = HandlerSpec {
+        file: Some("/no/such/file".into()),
+        ..configured("deleted")
+    };
+
     host.reload(&[&configured("old")]);
-    scan(vec![file.clone(), from_file("deleted", "/no/such/file")]);
+    scan(vec![file.clone(), deleted]);
     assert_eq!(run_event().await, ["old", "file"]);
 
     host.reload(&[&configured("new")]);
@@ -311,10 +320,10 @@ async fn shutdown_keeps_queued_user_events_but_drops_the_own_leave() {
     host.deliver(&member_event()).await;
     host.handlers.close().await;
     host.settle().await;
-    assert!(matches!(
+    assert_matches!(
         host.stored_stages()[..],
         [Stage::Started(Some(_)), Stage::Waiting]
-    ));
+    );
     assert_eq!(statistics(&host, &slow), HandlerStatistics::default());
     assert_eq!(warnings.count(), 1);
     timeout(TIMEOUT, host.handlers.wait_until_all_started())

@@ -21,7 +21,7 @@ use std::time::Duration;
 use super::Order;
 
 /// The longest time that runs resumed from the snapshot wait for the node to reach another member.
-pub(super) const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The queued runs of each handler, and the handlers whose scripts are running. `L` (a lane) identifies a
 /// handler's queue across reloads, and `J` is a run.

@@ -14,6 +14,7 @@ use tracing::warn;
 
 use super::Handler;
 use crate::events::filter::event_kind_name;
+use fyrd_core::escape::escaped;
 use fyrd_core::serf::Event;
 use fyrd_runtime::panics::isolate_task;
 
@@ -43,6 +44,19 @@ pub(super) enum SkipReason {
     /// The handler was removed, or stopped matching the event, while that was held for coalescing or waited for
     /// the handler's file.
     NoLongerMatches,
+}
+
+impl SkipReason {
+    /// The reason in the result of a run.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            SkipReason::SentWhileAbsent | SkipReason::Isolated => "the host was out of contact",
+            SkipReason::NoQuorum => "no quorum",
+            SkipReason::Postponed | SkipReason::Dropped | SkipReason::Shutdown => "the agent stopped",
+            SkipReason::FileMissing => "the handler's file was missing",
+            SkipReason::NoLongerMatches => "the handler was removed or changed",
+        }
+    }
 }
 
 /// The skipped runs that have not been logged yet.
@@ -102,7 +116,7 @@ impl SkippedJobs {
 
 fn describe(event: &Event) -> String {
     match event {
-        Event::User { name, ltime, .. } => format!("event '{}' (Lamport time {ltime})", name.escape_debug()),
+        Event::User { name, ltime, .. } => format!("event '{}' (Lamport time {ltime})", escaped(name)),
         _ => event_kind_name(event).to_owned(),
     }
 }

@@ -1,8 +1,8 @@
 //! Stores handler runs in the snapshot, and resumes them after a restart
 //! (docs/handlers.md#handlers-and-restarts).
 //!
-//! A run for a user event is stored from the arrival of the event until its script has exited, and a plain
-//! run for a departure of other members from the time it is queued. After a restart, the agent queues the
+//! A run for a user event, or a plain run for a departure of other members, is stored from the arrival of
+//! the event until its script has exited. After a restart, the agent queues the
 //! runs that had not started, and waits for the scripts that are still running. For that wait, a run for any
 //! other member event is stored too, but only while its script runs. So is a run for a query with a timeout,
 //! which the new agent enforces without delaying other runs.
@@ -32,7 +32,8 @@ use fyrd_core::serf::Event;
 use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::owner::Quorum;
 use fyrd_runtime::snapshot::{
-    Backlog, Edit, HandlerId, HandlerIdentity, Payload, Run, RunId, Stage, State, StoredOrigin, Watch,
+    Backlog, Edit, HandlerId, HandlerIdentity, Outcome, Payload, Run, RunId, Stage, State, StoredOrigin,
+    Watch,
 };
 
 /// The longest time that the start of a script waits for its snapshot entry to be flushed to disk.
@@ -48,22 +49,38 @@ pub(super) struct RunStore {
     snapshot_status: Watch,
 }
 
-/// The runs for a user event that has arrived but is not queued yet: their handlers, and their snapshot
+/// The runs for an event that has arrived but is not queued yet: their handlers, and their snapshot
 /// entries if they are stored.
 #[derive(Debug, Default)]
-pub struct ReservedRuns(VecDeque<(Rc<Handler>, Option<RunId>)>);
+pub struct ReservedRuns {
+    event: Option<Arc<Event>>,
+    runs: VecDeque<(Rc<Handler>, Option<RunId>)>,
+}
+
+impl FromIterator<(Rc<Handler>, Option<RunId>)> for ReservedRuns {
+    fn from_iter<I: IntoIterator<Item = (Rc<Handler>, Option<RunId>)>>(runs: I) -> ReservedRuns {
+        ReservedRuns {
+            event: None,
+            runs: runs.into_iter().collect(),
+        }
+    }
+}
 
 impl ReservedRuns {
+    pub(super) fn into_ids(self) -> impl Iterator<Item = RunId> {
+        self.runs.into_iter().filter_map(|(_, id)| id)
+    }
+
     /// Removes and returns the ID of this handler's first entry.
     pub(super) fn take(&mut self, handler: &Rc<Handler>) -> Option<RunId> {
-        let index = self.0.iter().position(|(of, _)| Rc::ptr_eq(of, handler))?;
-        self.0.remove(index).and_then(|(_, id)| id)
+        let index = self.runs.iter().position(|(of, _)| Rc::ptr_eq(of, handler))?;
+        self.runs.remove(index).and_then(|(_, id)| id)
     }
 
     /// Removes the runs that are left after `event` was queued for the handlers in `queued`. A reload may have
     /// changed or removed their handlers while the event was held for coalescing.
     pub(super) fn remove_rest(self, shared: &Shared, event: &Event, queued: &[HandlerId]) {
-        for (handler, id) in self.0 {
+        for (handler, id) in self.runs {
             if queued.iter().any(|new| new.digest == handler.id.digest) {
                 shared.remove_stored_run(id, Removal::Superseded);
             } else {
@@ -110,6 +127,7 @@ impl Handlers {
             backlog: watch.backlog(),
             snapshot_status: watch.clone(),
         });
+        self.shared.ledger.attach(watch.backlog());
         stored.backlog.edit(|edit| edit.open())
     }
 
@@ -118,6 +136,7 @@ impl Handlers {
     /// owner was.
     pub(crate) async fn reserve_runs(&self, event: &Arc<Event>) -> ReservedRuns {
         let shared = &self.shared;
+        let is_missed = self.is_missed_and_required(event).await;
         let is_reassigned = self.has_once_handler_for(event) && self.reassign_jobs_on_arrival(event).await;
         let with_stage = |(handler, _): (Rc<Handler>, _)| {
             let stage = handler.record_arrival(shared, event, is_reassigned)?;
@@ -129,6 +148,15 @@ impl Handlers {
             .filter_map(with_stage)
             .collect();
 
+        self.record_matches(event, |handler| {
+            runs.iter().any(|(own, _)| Rc::ptr_eq(own, handler))
+        });
+        if is_missed {
+            for (handler, _) in &runs {
+                handler.hold_if_required(shared, event);
+            }
+        }
+
         let mut reserved: VecDeque<_> = runs
             .iter()
             .map(|(handler, _)| (Rc::clone(handler), None))
@@ -139,12 +167,18 @@ impl Handlers {
                 *id = handler.stored_run(event, stage).and_then(|run| edit.add(run));
             }
         });
-        ReservedRuns(reserved)
+        ReservedRuns {
+            event: Some(Arc::clone(event)),
+            runs: reserved,
+        }
     }
 
     /// Removes the reserved runs of an event from the snapshot, because a newer event supersedes it.
     pub(crate) fn cancel_reserved_runs(&self, reserved: ReservedRuns) {
-        for (_, id) in reserved.0 {
+        if let Some(event) = &reserved.event {
+            self.shared.ledger.mark_coalesced(event);
+        }
+        for (_, id) in reserved.runs {
             self.shared.remove_stored_run(id, Removal::Superseded);
         }
     }
@@ -182,15 +216,22 @@ impl Handlers {
                 Some((handler, event)) => (Some(handler), Arc::new(event)),
                 None => (run.handler.clone(), Arc::new(run.event())),
             };
-            if wanted.is_none() && !self.matching_handlers(&event).is_empty() {
-                self.resume_unmatched_event(*id, &event);
-                continue;
+            if wanted.is_none() {
+                self.record_matches(&event, |_| true);
+                if !self.matching_handlers(&event).is_empty() {
+                    self.resume_unmatched_event(*id, &event);
+                    continue;
+                }
             }
             let Some(handler) = wanted.and_then(|wanted| self.find_handler(&wanted, Some(&event))) else {
                 self.unclaimed_runs.borrow_mut().push((*id, Arc::clone(run)));
                 continue;
             };
 
+            if let Some(stored) = &run.handler {
+                handler.record_resumed(&self.shared, &event, &stored.label, Outcome::Queued);
+            }
+            handler.hold_if_required(&self.shared, &event);
             resumed += 1;
             let job = Job {
                 resumed_stage: Some(run.stage.clone()),
@@ -246,6 +287,7 @@ impl Handlers {
         });
 
         for ((handler, event), id) in matched.into_iter().zip(ids.unwrap_or_default()) {
+            handler.hold_if_required(&self.shared, &event);
             let mut job = Job::new(handler, event, id);
             job.resumed_stage = Some(stage(&job.handler));
             if job.handler.spec.conditions.once.is_some() {
@@ -301,6 +343,11 @@ impl Handlers {
             return;
         };
 
+        let adopted = found.clone().zip(event);
+        if let Some((handler, event)) = &adopted {
+            handler.record_resumed(&self.shared, event, label, Outcome::Running);
+        }
+
         let blocks = !run.is_query();
         let effect = if blocks { ". Later runs wait for it" } else { "" };
         warn!(target: "agent", "{what}, and is still running as process {}{effect}", process.id);
@@ -321,6 +368,14 @@ impl Handlers {
                 has_timed_out = survivor::adopt(&process, limit) => {
                     if has_timed_out && let Some(handler) = &found {
                         handler.record_killed_run("timed out");
+                    }
+                    if let Some((handler, event)) = &adopted {
+                        let (outcome, reason) = if has_timed_out {
+                            (Outcome::TimedOut, "timed out")
+                        } else {
+                            (Outcome::Interrupted, "the agent restarted during the run, so its result is unknown")
+                        };
+                        handler.record_outcome(&shared, event, &[Outcome::Running], outcome, reason);
                     }
                     forget(&shared);
                 }
@@ -489,6 +544,8 @@ impl Job {
 
 #[cfg(all(test, unix))]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::json;
 
     use super::*;
@@ -694,10 +751,7 @@ mod tests {
         last.become_ready();
         last.resume(stored_run_of(&slow, Stage::Waiting));
         last.wait_for_slow_command().await;
-        assert!(matches!(
-            last.stored_stages()[..],
-            [Stage::Waiting, Stage::Started(_)]
-        ));
+        assert_matches!(last.stored_stages()[..], [Stage::Waiting, Stage::Started(_)]);
 
         let next = TestHost::start("a", ClusterState::Single, &[&slow]).await;
         let runs = last

@@ -208,6 +208,7 @@ pub(super) fn user_event_from(sender: &str, age: Duration) -> Arc<Event> {
         payload: Vec::new(),
         coalesce: false,
         origin: Origin {
+            id: Default::default(),
             stamp: 1000,
             sender: Some(sender.into()),
             sent_at: clock::now() - age,

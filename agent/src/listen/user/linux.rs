@@ -3,7 +3,6 @@
 
 use std::io::{self, Read};
 use std::net::SocketAddr;
-use std::sync::LazyLock;
 
 use netlink_packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags};
@@ -13,11 +12,22 @@ use netlink_packet_sock_diag::{
 use nix::libc::{AF_NETLINK, NETLINK_SOCK_DIAG};
 use socket2::Type;
 
-use super::{Socket, User};
-use crate::accounts::ROOT_ID;
+use super::{Socket, User, identify};
 
 /// The socket with these addresses. If there is none, the kernel returns a listener on the port of `local` instead.
 pub(super) fn find_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Socket>> {
+    Ok(query(local, remote)?.map(|socket| Socket {
+        owner: User::with_id(owner(&socket)),
+        is_connected: matches!(socket.state, TCP_ESTABLISHED | TCP_FIN_WAIT1 | TCP_FIN_WAIT2),
+    }))
+}
+
+/// The user ID of the socket that [`find_socket`] finds, if it is known.
+pub(super) fn find_owner(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
+    Ok(query(local, remote)?.as_ref().and_then(owner))
+}
+
+fn query(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<InetResponseHeader>> {
     let netlink = socket2::Socket::new(
         AF_NETLINK.into(),
         Type::DGRAM.nonblocking(),
@@ -30,13 +40,7 @@ pub(super) fn find_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<O
 
     let answer = NetlinkMessage::deserialize(&answer[..length]).map_err(io::Error::other)?;
     match answer.payload {
-        NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => Ok(Some(Socket {
-            owner: owner(&found.header),
-            is_connected: matches!(
-                found.header.state,
-                TCP_ESTABLISHED | TCP_FIN_WAIT1 | TCP_FIN_WAIT2
-            ),
-        })),
+        NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => Ok(Some(found.header)),
         NetlinkPayload::Error(error) if error.to_io().kind() == io::ErrorKind::NotFound => Ok(None),
         NetlinkPayload::Error(error) => Err(error.to_io()),
         _ => Err(io::Error::other("unexpected answer from sock_diag")),
@@ -70,28 +74,13 @@ fn request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     bytes
 }
 
-fn owner(socket: &InetResponseHeader) -> User {
+fn owner(socket: &InetResponseHeader) -> Option<u32> {
     // A socket that its process has closed has no inode, and is reported as root's.
-    if socket.inode == 0 || Some(socket.uid) == *UNMAPPED_USER {
-        User::Unknown
-    } else if socket.uid == ROOT_ID || socket.uid == nix::unistd::geteuid().as_raw() {
-        User::Trusted
-    } else {
-        User::Other(socket.uid.to_string())
-    }
-}
-
-/// In a user namespace, the ID that stands for every user outside it. An agent that runs as `nobody` has this ID too.
-static UNMAPPED_USER: LazyLock<Option<u32>> = LazyLock::new(|| {
-    let map = std::fs::read_to_string("/proc/self/uid_map").ok()?;
-    if map.split_whitespace().eq(["0", "0", "4294967295"]) {
+    if socket.inode == 0 {
         return None;
     }
-    let id = std::fs::read_to_string("/proc/sys/kernel/overflowuid").unwrap_or_default();
-    Some(id.trim().parse().unwrap_or(DEFAULT_OVERFLOW_ID))
-});
-
-const DEFAULT_OVERFLOW_ID: u32 = 65534;
+    identify(socket.uid)
+}
 
 /// `INET_DIAG_NOCOOKIE`: the addresses alone select the socket.
 const ANY_COOKIE: [u8; 8] = [0xff; 8];

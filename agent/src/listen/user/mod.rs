@@ -1,10 +1,12 @@
-//! Asks the kernel which user owns the client's end of a TCP connection.
+//! Asks the kernel which user owns the other end of a connection.
 //!
 //! Root and the agent's own user are *trusted*, because they can read the agent's files and memory anyway. On Windows,
 //! an administrator's elevated process takes the place of root.
 
 #[cfg(target_os = "linux")]
 mod linux;
+#[cfg(target_os = "linux")]
+mod namespace;
 #[cfg(windows)]
 mod windows;
 
@@ -12,24 +14,31 @@ use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+#[cfg(unix)]
+use nix::unistd::geteuid;
 use tokio::net::TcpStream;
 use tracing::warn;
 
+#[cfg(unix)]
+use crate::accounts::ROOT_ID;
 #[cfg(target_os = "linux")]
-use linux::find_socket;
+use linux::{find_owner, find_socket};
 #[cfg(windows)]
 use windows::find_socket;
 
 /// True if this system can tell the user of a TCP client.
-pub(crate) const HAS_USER_LOOKUP: bool = cfg!(any(target_os = "linux", windows));
+pub(super) const HAS_USER_LOOKUP: bool = cfg!(any(target_os = "linux", windows));
 
 /// The user of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum User {
-    /// There was no lookup: the listener needs none, or this system has none.
+    /// There was no lookup, because the listener needs none.
     Unchecked,
     /// Root, or the agent's own user.
     Trusted,
+    /// A TCP client that may be trusted, where the agent cannot verify that: the lookup does not work, or a container's
+    /// port relay may have connected for somebody else.
+    Unverified,
     /// Another user of this host, with its user ID or SID.
     Other(String),
     /// The client is on another host or in another network namespace, it has closed its socket, or the lookup failed.
@@ -37,9 +46,14 @@ pub enum User {
 }
 
 impl User {
-    /// True if a lookup has not shown that the user is trusted.
-    pub fn is_untrusted(&self) -> bool {
-        matches!(self, User::Other(_) | User::Unknown)
+    /// The user with an ID from [`identify`].
+    #[cfg(unix)]
+    pub(super) fn with_id(uid: Option<u32>) -> User {
+        match uid {
+            Some(uid) if uid == ROOT_ID || uid == geteuid().as_raw() => User::Trusted,
+            Some(uid) => User::Other(uid.to_string()),
+            None => User::Unknown,
+        }
     }
 
     /// Looks up the user at the other end of a connection from `client`.
@@ -50,7 +64,10 @@ impl User {
         match found {
             // After a reset, the client's address may belong to a new connection of another user, while the requests of
             // the old one can still be read. So the connection must have outlasted the lookup.
-            Ok(Some(socket)) if socket.is_connected && stream.peer_addr().is_ok() => socket.owner,
+            Ok(Some(socket)) if socket.is_connected && stream.peer_addr().is_ok() => match socket.owner {
+                User::Trusted if is_in_user_namespace() => User::Unverified,
+                owner => owner,
+            },
             Ok(_) => User::Unknown,
             Err(error) => {
                 warn!(target: "agent.ipc", "Failed to look up the user of client {client}: {error}");
@@ -65,6 +82,7 @@ impl fmt::Display for User {
         match self {
             User::Trusted => f.write_str("root or the agent's user"),
             User::Other(id) => write!(f, "user {id}"),
+            User::Unverified => f.write_str("unverified user"),
             User::Unchecked | User::Unknown => f.write_str("unknown user"),
         }
     }
@@ -72,11 +90,7 @@ impl fmt::Display for User {
 
 /// Checks that the lookup works, by looking up the agent's own listener.
 pub(super) fn try_lookup(listener: SocketAddr) -> io::Result<()> {
-    let any: IpAddr = match canonical(listener) {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    match find_socket(canonical(listener), SocketAddr::new(any, 0))? {
+    match find_socket(canonical(listener), no_peer(listener))? {
         Some(socket) if socket.owner == User::Trusted => Ok(()),
         // Wine knows the process of a socket only once that has sent something.
         Some(_) if cfg!(windows) => Ok(()),
@@ -87,6 +101,32 @@ pub(super) fn try_lookup(listener: SocketAddr) -> io::Result<()> {
             "the kernel does not report the agent's own socket",
         )),
     }
+}
+
+/// The user ID of the server at a local TCP address: of its connection to `client`, or else of its listener. `None` if
+/// there is no such socket, or its user is unknown.
+#[cfg(unix)]
+pub(crate) fn server_owner(server: SocketAddr, client: Option<SocketAddr>) -> io::Result<Option<u32>> {
+    find_owner(canonical(server), client.map_or(no_peer(server), canonical))
+}
+
+/// Checks a user ID that the kernel has reported for a local socket. `None` if it may stand for several users.
+#[cfg(unix)]
+pub(super) fn identify(uid: u32) -> Option<u32> {
+    #[cfg(target_os = "linux")]
+    if namespace::is_ambiguous(uid) {
+        return None;
+    }
+    Some(uid)
+}
+
+/// True in a user namespace. The relay that publishes a port of a rootless container connects as the container's root,
+/// whoever its client is.
+pub(super) fn is_in_user_namespace() -> bool {
+    #[cfg(target_os = "linux")]
+    return namespace::is_inside();
+    #[cfg(not(target_os = "linux"))]
+    return false;
 }
 
 /// A TCP socket of this host.
@@ -100,6 +140,20 @@ struct Socket {
 #[cfg(not(any(target_os = "linux", windows)))]
 fn find_socket(_local: SocketAddr, _remote: SocketAddr) -> io::Result<Option<Socket>> {
     Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(all(unix, not(target_os = "linux")))]
+fn find_owner(_local: SocketAddr, _remote: SocketAddr) -> io::Result<Option<u32>> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// The remote address with which a lookup finds a listener.
+fn no_peer(listener: SocketAddr) -> SocketAddr {
+    let any: IpAddr = match canonical(listener) {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    SocketAddr::new(any, 0)
 }
 
 /// Converts an IPv4-mapped address, which a socket for both families reports, to IPv4.
@@ -123,13 +177,22 @@ mod tests {
         (client, server, address)
     }
 
+    /// The user of this process's own TCP clients. The tests may run in a rootless container.
+    fn own_user() -> User {
+        if is_in_user_namespace() {
+            User::Unverified
+        } else {
+            User::Trusted
+        }
+    }
+
     #[tokio::test]
     async fn a_client_of_the_same_user_is_trusted() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         try_lookup(listener.local_addr().unwrap()).unwrap();
 
         let (_client, server, address) = connect(&listener).await;
-        assert_eq!(User::of(&server, address), User::Trusted);
+        assert_eq!(User::of(&server, address), own_user());
     }
 
     #[cfg(target_os = "linux")]
@@ -139,7 +202,7 @@ mod tests {
         let (mut client, server, address) = connect(&listener).await;
 
         client.shutdown().await.unwrap();
-        assert_eq!(User::of(&server, address), User::Trusted);
+        assert_eq!(User::of(&server, address), own_user());
 
         // A child process of another test holds a copy of the socket until its exec.
         drop(client);

@@ -19,7 +19,9 @@ pub(super) fn find_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<O
         SocketAddr::V6(_) => AddressFamilyFlags::IPV6,
     };
 
-    for socket in netstat2::get_sockets_info(family, ProtocolFlags::TCP).map_err(io::Error::other)? {
+    for socket in
+        with_retries(|| netstat2::get_sockets_info(family, ProtocolFlags::TCP)).map_err(io::Error::other)?
+    {
         let ProtocolSocketInfo::Tcp(tcp) = socket.protocol_socket_info else {
             continue;
         };
@@ -45,6 +47,16 @@ pub(super) fn find_socket(local: SocketAddr, remote: SocketAddr) -> io::Result<O
         return Ok(Some(Socket { owner, is_connected }));
     }
     Ok(None)
+}
+
+/// Reading the table fails if it grows between the request for its size and that for its content.
+fn with_retries<T, E>(mut read_table: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    for _ in 1..TABLE_ATTEMPTS {
+        if let Ok(table) = read_table() {
+            return Ok(table);
+        }
+    }
+    read_table()
 }
 
 fn owner(process_id: u32) -> SysResult<User> {
@@ -81,6 +93,8 @@ fn is_elevated_administrator(process: &HPROCESS) -> SysResult<bool> {
     Ok(false)
 }
 
+const TABLE_ATTEMPTS: usize = 5;
+
 const ADMINISTRATORS_SID: &str = "S-1-5-32-544";
 
 /// An administrator's process that is not elevated has the group without this attribute.
@@ -89,6 +103,13 @@ const SE_GROUP_ENABLED: u32 = 4;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_table_is_read_again_after_a_transient_error_but_not_forever() {
+        let mut results = [Err(()), Err(()), Ok("table")].into_iter();
+        assert_eq!(with_retries(|| results.next().unwrap()), Ok("table"));
+        assert_eq!(with_retries(|| Err::<(), _>("broken")), Err("broken"));
+    }
 
     /// Wine runs every program as an administrator.
     #[test]

@@ -1,5 +1,7 @@
 //! Tests of the RPC client against a scripted agent.
 
+use std::assert_matches;
+
 use tokio::io::{AsyncReadExt, DuplexStream};
 
 use super::*;
@@ -118,7 +120,7 @@ async fn records_of_a_stopped_stream_are_dropped() {
     client.stop(2).await.unwrap();
 
     drop(agent);
-    assert!(matches!(client.next_record().await, Err(ClientError::Closed)));
+    assert_matches!(client.next_record().await, Err(ClientError::Closed));
 }
 
 #[tokio::test]
@@ -141,7 +143,7 @@ async fn a_record_without_a_sender_ends_a_query() {
         (2, Record::Query(QueryRecord::default()))
     );
     drop(agent);
-    assert!(matches!(client.next_record().await, Err(ClientError::Closed)));
+    assert_matches!(client.next_record().await, Err(ClientError::Closed));
 }
 
 #[tokio::test]
@@ -185,11 +187,11 @@ async fn the_client_reports_an_error_response_with_or_without_a_body() {
 async fn a_closed_connection_and_malformed_bytes_are_different_errors() {
     let (mut client, mut agent) = FakeAgent::handshake().await;
     agent.answer(9, "").await;
-    assert!(matches!(client.leave().await, Err(ClientError::UnexpectedSeq(9))));
+    assert_matches!(client.leave().await, Err(ClientError::UnexpectedSeq(9)));
 
     let (mut client, mut agent) = FakeAgent::handshake().await;
     agent.0.write_all(&[0xc1]).await.unwrap();
-    assert!(matches!(client.leave().await, Err(ClientError::Malformed(_))));
+    assert_matches!(client.leave().await, Err(ClientError::Malformed(_)));
 
     let (mut client, agent) = FakeAgent::handshake().await;
     let waiting = client.leave();

@@ -6,11 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{error, warn};
 use zeroize::Zeroizing;
 
 use super::Backend;
+use super::admission::Admission;
 use super::auth_throttle::AuthThrottle;
 use super::filter_throttle::FilterThrottle;
 use super::members::MemberListCache;
@@ -18,7 +19,7 @@ use super::outbox::{Outbox, Reply};
 use super::permissions::{LEFT_ERROR, Permissions, denial, is_allowed_after_leave, is_read_only};
 use super::session::{Next, Session, deny};
 use super::subscriptions::Subscriptions;
-use crate::listen::{Connection, Reader, Slot};
+use crate::listen::{Connection, Origin, Reader, User};
 use crate::rpc::frame::{FrameReader, MAX_REQUEST_BYTES};
 use crate::rpc::types::{Request, RequestHeader, UNSUPPORTED_COMMAND};
 use fyrd_runtime::problem::Problem;
@@ -26,6 +27,9 @@ use fyrd_runtime::problem::Problem;
 /// The time in which an RPC client must be admitted: complete the handshake, and send its token if one is needed.
 /// Without this limit, unauthenticated clients could hold all slots. An admitted client may idle indefinitely.
 const RPC_ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The time in which a client without full access must finish a header that it has begun, and then the body.
+const RPC_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum size of an object from an RPC client before its handshake and token. A token is much shorter.
 const RPC_UNADMITTED_FRAME_MAX: usize = 4 * 1024;
@@ -46,8 +50,8 @@ pub(super) struct Client<B> {
     session: Session<B>,
     /// The deadline for the handshake, and for the token if one is needed.
     admit_by: Instant,
-    /// The client's slot; `None` once the client is evicted.
-    slot: Option<Slot>,
+    /// The client's slots; `None` once the client is evicted.
+    admission: Option<Admission>,
     peer: String,
 }
 
@@ -78,7 +82,7 @@ impl<B: Backend> Client<B> {
     pub(super) fn new(
         connection: Connection,
         backend: B,
-        slot: Slot,
+        mut admission: Admission,
         auth_throttle: AuthThrottle,
         filter_throttle: FilterThrottle,
         member_cache: Rc<MemberListCache>,
@@ -89,7 +93,13 @@ impl<B: Backend> Client<B> {
             peer,
             source,
             origin,
+            user,
         } = connection;
+        // A Unix socket identifies the owner at once, so a flood of connections cannot evict it before its handshake.
+        if origin == Origin::AdminSocket || user == Some(User::Trusted) {
+            admission.try_admit(Permissions::All);
+        }
+
         Client {
             requests: FrameReader::new(reader, RPC_UNADMITTED_FRAME_MAX),
             outbox: Outbox::new(writer),
@@ -97,18 +107,29 @@ impl<B: Backend> Client<B> {
             session: Session::new(
                 backend,
                 Subscriptions::new(&peer),
-                (source, origin),
+                (source, origin, user),
                 auth_throttle,
                 filter_throttle,
                 member_cache,
             ),
             admit_by: Instant::now() + RPC_ADMISSION_TIMEOUT,
-            slot: Some(slot),
+            admission: Some(admission),
             peer,
         }
     }
 
-    pub(super) async fn run(mut self, left: Rc<Notify>) {
+    /// Serves the client until its connection ends, or until it is `preempted` by another client.
+    pub(super) async fn run(mut self, preempted: impl Future<Output = ()>, left: Rc<Notify>) {
+        tokio::select! {
+            biased;
+            () = preempted => {}
+            () = self.serve(left) => return,
+        }
+        // The connection must close at once, or a flood would use up the agent's descriptors.
+        let _ = timeout(Duration::ZERO, self.evict()).await;
+    }
+
+    async fn serve(&mut self, left: Rc<Notify>) {
         let served = self.serve_requests().await;
         // An error means that the client is gone.
         let _ = self.session.events.answer_all(&self.outbox).await;
@@ -186,23 +207,27 @@ impl<B: Backend> Client<B> {
         loop {
             let is_idle = self.session.subscriptions.reap_finished();
             let deadline = self.admission_deadline();
-            let Some(slot) = &self.slot else {
+            let time_limit = self.request_timeout();
+            let Some(admission) = &self.admission else {
                 return Ok(None);
             };
-            slot.set_idle(is_idle);
+            admission.set_idle(is_idle);
 
-            let frame = async { copy_frame(self.requests.next().await) };
+            let frame = async {
+                self.requests.wait_for_data().await?;
+                read_frame(&mut self.requests, time_limit).await
+            };
             tokio::select! {
                 // A request that has arrived is served even if another client wants the slot.
                 biased;
                 frame = frame => {
-                    slot.set_idle(false);
+                    admission.set_idle(false);
                     return frame;
                 }
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => return Err(admission_timeout_error()),
                 // The client may be idle now that a subscription has ended.
                 () = self.session.subscriptions.wait_for_any_end() => continue,
-                () = slot.evicted() => {}
+                () = admission.evicted() => {}
             }
             self.evict().await;
         }
@@ -211,46 +236,41 @@ impl<B: Backend> Client<B> {
     /// Closes the connection of an idle client, and tells it the reason under the request number 0. No request has this
     /// number, so Serf's own client ignores the message.
     async fn evict(&mut self) {
-        self.slot = None;
+        self.admission = None;
         let reason = "Idle connection closed: the limit of RPC clients (rpc_max_clients) is reached";
-        // An error means that the client is gone.
-        let _ = self.outbox.answer(0, reason, None::<&()>).await;
+        // An error means that the client is gone, or does not read.
+        let _ = timeout(RPC_LINGER, self.outbox.answer(0, reason, None::<&()>)).await;
     }
 
     fn admission_deadline(&self) -> Option<Instant> {
         (!self.is_admitted()).then_some(self.admit_by)
     }
 
-    /// Reads the next object. A client that is not yet admitted has a deadline, so that it cannot hold a slot forever.
-    async fn next_frame(&mut self) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
-        let deadline = self.admission_deadline();
-        let next = self.requests.next();
-        match deadline {
-            None => copy_frame(next.await),
-            Some(deadline) => copy_frame(
-                timeout_at(deadline, next)
-                    .await
-                    .map_err(|_| admission_timeout_error())?,
-            ),
-        }
+    fn request_timeout(&self) -> Option<Duration> {
+        (self.session.permissions() != Permissions::All).then_some(RPC_REQUEST_TIMEOUT)
     }
 
-    /// Marks the client as admitted once it has any permissions. An admitted client is evicted later than others, and
-    /// may send larger requests.
+    /// Admits the client once it has any permissions. An admitted client is evicted later than others, and may send larger
+    /// requests.
     fn admit_if_authorized(&mut self) {
-        if self.is_admitted()
-            && let Some(slot) = &self.slot
-        {
-            slot.admit();
-            self.requests.set_limit(match self.session.permissions() {
-                Permissions::All => MAX_REQUEST_BYTES,
-                Permissions::Read | Permissions::None => RPC_READ_ONLY_FRAME_MAX,
-            });
+        let permissions = self.session.permissions();
+        if !self.session.has_handshake() || permissions == Permissions::None {
+            return;
         }
+
+        if let Some(admission) = &mut self.admission {
+            admission.try_admit(permissions);
+        }
+        self.requests.set_limit(match permissions {
+            Permissions::All => MAX_REQUEST_BYTES,
+            Permissions::Read | Permissions::None => RPC_READ_ONLY_FRAME_MAX,
+        });
     }
 
     fn is_admitted(&self) -> bool {
-        self.session.has_handshake() && self.session.permissions() != Permissions::None
+        self.session.has_handshake()
+            && self.session.permissions() != Permissions::None
+            && self.admission.as_ref().is_some_and(Admission::is_admitted)
     }
 
     async fn handle(&mut self) -> Result<Next, Problem> {
@@ -271,7 +291,8 @@ impl<B: Backend> Client<B> {
                 reply.refuse("Handshake required").await?;
                 return Ok(Next::Close("Handshake required".into()));
             }
-            self.session.user = self.requests.get_ref().user();
+            let reader = self.requests.get_ref();
+            self.session.user.get_or_insert_with(|| reader.look_up_user());
         }
         if self.session.permissions() == Permissions::None && command != "handshake" && command != "auth" {
             warn!(target: "agent.ipc", "Client sending commands before auth");
@@ -298,9 +319,19 @@ impl<B: Backend> Client<B> {
         };
 
         if self.session.permissions() == Permissions::Read && !is_read_only(&request) {
-            let Session { origin, user, .. } = &self.session;
+            let user = self.session.user();
             warn!(target: "agent.ipc", "Refused '{command}' from read-only client {} ({user})", self.peer);
-            deny(&reply, &request, denial(origin)).await?;
+            deny(&reply, &request, denial(&self.session.origin, user)).await?;
+            return Ok(Next::Continue);
+        }
+
+        // A token may still give the client full access.
+        if self.session.permissions() == Permissions::Read
+            && !matches!(request, Request::Handshake(_) | Request::Auth(_))
+            && let Some(admission) = &mut self.admission
+            && !admission.wait_for_reader_slot().await
+        {
+            deny(&reply, &request, TOO_MANY_READERS.to_owned()).await?;
             return Ok(Next::Continue);
         }
 
@@ -318,7 +349,8 @@ impl<B: Backend> Client<B> {
             return Ok(Zeroizing::default());
         }
         self.flush_before_reading().await?;
-        match self.next_frame().await {
+        let time_limit = self.request_timeout();
+        match read_frame(&mut self.requests, time_limit).await {
             Ok(Some(body)) => Ok(body),
             Ok(None) => Err("decode failed: EOF".into()),
             Err(error) => Err(format!("decode failed: {error}").into()),
@@ -348,6 +380,9 @@ impl<B: Backend> Client<B> {
 /// The beginning of the log line about a request that ends its connection.
 const REQUEST_FAILED: &str = "Failed to evaluate request";
 
+const TOO_MANY_READERS: &str = "Too many read-only RPC clients: they may use half of rpc_max_clients, and none is idle. Try \
+    again later, or connect with full access";
+
 const GOSSIP_ON_RPC_PORT: &str =
     "an agent seems to be joining this RPC port; it must join the gossip port (-bind) instead";
 
@@ -358,9 +393,19 @@ fn is_gossip(frame: &[u8]) -> bool {
     matches!(frame, [6 | 9 | 10 | 244])
 }
 
-/// Copies an object out of the reader's buffer. The copy may hold a token or a key, so it is erased on drop.
-fn copy_frame(frame: io::Result<Option<&[u8]>>) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
-    Ok(frame?.map(|frame| Zeroizing::new(frame.to_vec())))
+/// Reads the next object, and copies it out of the reader's buffer. The copy may hold a token or a key, so it is erased
+/// on drop.
+async fn read_frame(
+    requests: &mut FrameReader<Reader>,
+    time_limit: Option<Duration>,
+) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
+    let frame = match time_limit {
+        None => requests.next().await?,
+        Some(limit) => timeout(limit, requests.next())
+            .await
+            .map_err(|_| io::Error::other("timed out waiting for the rest of the request"))??,
+    };
+    Ok(frame.map(|frame| Zeroizing::new(frame.to_vec())))
 }
 
 fn admission_timeout_error() -> io::Error {

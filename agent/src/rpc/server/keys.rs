@@ -15,7 +15,7 @@ use crate::rpc::types::{
 };
 use fyrd_core::rotation::Change;
 use fyrd_core::serf::KeyReport;
-use fyrd_core::serf::keyring::{KeyBytes, KeyOp, KeyText, key_verdict};
+use fyrd_core::serf::keyring::{KeyBytes, KeyOp, KeyText};
 use fyrd_runtime::driver::LocalKey;
 use fyrd_runtime::host_keys::is_fingerprint;
 use fyrd_runtime::host_keys::lead::Rotation;
@@ -32,12 +32,12 @@ pub(super) async fn change(
         Ok(key) => backend.keys(op, key).await,
         Err(problem) => Err(problem),
     };
-    answer(reply, report, false).await
+    answer(reply, report).await
 }
 
 pub(super) async fn list(backend: &impl Backend, reply: &Reply) -> Result<(), Problem> {
     let report = backend.keys(KeyOp::List, KeyBytes::default()).await;
-    answer(reply, report, true).await
+    answer(reply, report).await
 }
 
 /// Changes or lists the keys of this agent alone.
@@ -161,12 +161,9 @@ pub(super) async fn rotate_without(
     }
 }
 
-async fn answer(reply: &Reply, report: Result<KeyReport, Problem>, is_listing: bool) -> Result<(), Problem> {
-    let (error, report) = match report {
-        Ok(report) => (key_verdict(&report).err().unwrap_or_default(), report),
-        Err(problem) => (problem.to_string(), KeyReport::default()),
-    };
-    reply.send(&error, Some(&key_response(report, is_listing))).await
+async fn answer(reply: &Reply, report: Result<(KeyResponse, String), Problem>) -> Result<(), Problem> {
+    let (response, error) = report.unwrap_or_else(|problem| (KeyResponse::default(), problem.to_string()));
+    reply.send(&error, Some(&response)).await
 }
 
 /// Decodes a key from base64. As in Serf, each member refuses a key of a wrong length, not this function.

@@ -110,8 +110,9 @@ impl MemberFilter {
 }
 
 fn compile_anchored(pattern: &str, budget: &mut Budget) -> Result<Regex, Problem> {
-    budget
-        .compile(&re2::anchor(pattern))
+    re2::anchor(pattern)
+        .map_err(Refusal::Malformed)
+        .and_then(|anchored| budget.compile(&anchored))
         .map_err(|refusal| match refusal {
             Refusal::Malformed(error) => format!("Failed to compile regex: {error}").into(),
             Refusal::TooMuch => FILTER_TOO_EXPENSIVE.into(),

@@ -9,6 +9,7 @@
 //! Where Serf closes a connection without an error, so does this server. There is one exception: a bad pattern in
 //! `members-filtered` is answered with an error.
 
+mod admission;
 mod auth_throttle;
 mod client;
 mod events;
@@ -36,14 +37,16 @@ use tokio::sync::Notify;
 use tracing::{debug, error, warn};
 
 use crate::events::hub::Subscription;
-use crate::listen::{self, Connection, Listener, Slots};
+use crate::listen::{self, Connection, Listener, Slot, Slots};
+use crate::results::Follower;
 use crate::rpc::types::{
-    HandlerReport, HostsRequest, HostsResponse, MemberReport, PingRequest, PingResult, RotateRequest,
-    RotateResponse, RotateWithoutResponse, SiteReport,
+    EventResultsRequest, EventResultsResponse, HandlerReport, HostsRequest, HostsResponse, KeyResponse,
+    ListedEvent, MemberReport, PingRequest, PingResult, RotateRequest, RotateResponse, RotateWithoutResponse,
+    SiteReport,
 };
 use fyrd_core::rotation::Change;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
-use fyrd_core::serf::{self, KeyReport, QueryKey, QueryParams, Tags};
+use fyrd_core::serf::{self, QueryKey, QueryParams, Tags};
 use fyrd_core::wire::WireCoordinate;
 use fyrd_keys::Key;
 use fyrd_runtime::driver::{LocalKey, QueryReplies};
@@ -57,6 +60,7 @@ pub use groups::Groups;
 pub(crate) use keys::key_response;
 pub use monitor::LogTap;
 
+use admission::{Admission, readers_max};
 use auth_throttle::AuthThrottle;
 use client::Client;
 use filter_throttle::FilterThrottle;
@@ -122,6 +126,14 @@ pub trait Backend: Clone + 'static {
     async fn coordinate(&self, name: String) -> Option<WireCoordinate>;
     /// Sends a user event. Returns once the node has accepted or refused it, so that later events cannot overtake it.
     async fn user_event(&self, name: String, payload: Vec<u8>, coalesce: bool) -> EventOutcome;
+    /// The recent user events, each with its result on this host.
+    async fn list_events(&self) -> Result<Vec<ListedEvent>, Problem>;
+    /// Begins or continues to ask the members about the user event of a client, which `slot` holds.
+    async fn event_results(
+        &self,
+        slot: &mut Option<Follower>,
+        request: EventResultsRequest,
+    ) -> Result<EventResultsResponse, Problem>;
     /// Subscribes to events. Up to `capacity` events wait for the subscriber.
     fn events(&self, capacity: usize) -> Subscription;
     /// Taps the log: the recent lines and all future lines, from the named level upwards. The case of `level`
@@ -131,9 +143,9 @@ pub trait Backend: Clone + 'static {
     async fn query(&self, params: QueryParams) -> Result<QueryReplies, Problem>;
     /// Answers a query that came as an event.
     async fn respond(&self, query: QueryKey, payload: Vec<u8>) -> Result<(), RespondError>;
-    /// Performs a key operation on all members. For a listing, pass an empty key. The report contains the errors of
-    /// members.
-    async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Problem>;
+    /// Performs a key operation on all members, unless that could lock one out. For a listing, pass an empty key. Returns
+    /// the members' answers, and the error, which is empty after a success.
+    async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<(KeyResponse, String), Problem>;
     /// Changes or lists the keys of this agent alone.
     async fn own_keys(&self, change: Option<Change>) -> Result<Vec<LocalKey>, Problem>;
     /// Makes the cluster's current key the only key, and rejoins. `is_forced` skips the checks and the join.
@@ -198,29 +210,32 @@ pub async fn serve<B: Backend>(listener: impl Into<Listener>, backend: B, left: 
     let filter_throttle = FilterThrottle::default();
     let member_cache = Rc::new(MemberListCache::default());
     let max = backend.limits().clients;
-    let slots = Slots::new(
-        max,
-        "client",
-        " (rpc_max_clients)",
-        |line| warn!(target: "agent.ipc", "{line}"),
+    let warn: fn(&str) = |line| warn!(target: "agent.ipc", "{line}");
+    let slots = Slots::new(max, "client", " (rpc_max_clients)", warn);
+    let reader_slots = Slots::new(
+        readers_max(max),
+        "read-only client",
+        " (half of rpc_max_clients)",
+        warn,
     );
 
-    let serve = |connection: Connection, slot| {
+    let serve = |connection: Connection, slot: Slot| {
         debug!(target: "agent.ipc", "Accepted client: {}", connection.peer);
         backend.count_client();
         let backend = backend.clone();
         let auth_throttle = auth_throttle.clone();
         let filter_throttle = filter_throttle.clone();
         let member_cache = Rc::clone(&member_cache);
+        let preempted = slot.preempted();
         Client::new(
             connection,
             backend,
-            slot,
+            Admission::new(slot, Rc::clone(&reader_slots)),
             auth_throttle,
             filter_throttle,
             member_cache,
         )
-        .run(left.clone())
+        .run(preempted, left.clone())
     };
 
     let log = |error| error!(target: "agent.ipc", "Failed to accept client: {error}");

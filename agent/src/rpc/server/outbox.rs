@@ -197,9 +197,7 @@ impl Reply {
 
 /// The error text for an answer's header. It is empty for success.
 fn error_text(result: Result<(), Problem>) -> String {
-    result
-        .err()
-        .map_or_else(String::new, |problem| problem.to_string())
+    result.err().map_or_default(|problem| problem.to_string())
 }
 
 /// Records of one subscription that are sent together.

@@ -25,28 +25,30 @@ impl Permissions {
     pub fn of(origin: &Origin, user: &User, has_token: bool) -> Permissions {
         match origin {
             Origin::AdminSocket => Permissions::All,
-            Origin::SoleSocket if !has_token => Permissions::of_user(user),
+            Origin::Main if !has_token => match user {
+                User::Unchecked | User::Trusted => Permissions::All,
+                User::Unverified | User::Other(_) | User::Unknown => Permissions::Read,
+            },
             // The token keeps other hosts out. Users of this host may read with and without a token. Root gets no more,
             // because containers on the host's network share its user ID.
             Origin::Local(_) => Permissions::Read,
             Origin::Remote(_) if !has_token => Permissions::Read,
-            Origin::SoleSocket | Origin::Remote(_) => Permissions::None,
+            Origin::Main | Origin::Remote(_) => Permissions::None,
         }
     }
 
-    /// The permissions where the user decides: at a port without a token, and with the token of the event handlers,
-    /// which every program that they start inherits.
-    pub fn of_user(user: &User) -> Permissions {
-        if user.is_untrusted() {
-            Permissions::Read
-        } else {
-            Permissions::All
+    /// The permissions that the token of the event handlers grants. Every program that they start inherits it, so it does
+    /// not count where a lookup has found another user, or none.
+    pub fn of_handlers_token(user: &User) -> Permissions {
+        match user {
+            User::Unchecked | User::Trusted | User::Unverified => Permissions::All,
+            User::Other(_) | User::Unknown => Permissions::Read,
         }
     }
 }
 
 /// The error for a request that a read-only client may not make. It says how to get full access.
-pub(super) fn denial(origin: &Origin) -> String {
+pub(super) fn denial(origin: &Origin, user: &User) -> String {
     match origin {
         Origin::Local(socket) | Origin::Remote(socket) => {
             // Commands find only the socket at the usual path by themselves.
@@ -63,6 +65,10 @@ pub(super) fn denial(origin: &Origin) -> String {
         }
         _ if cfg!(windows) => "Permission denied: run fyrd on the agent's host, as an administrator or under the \
             agent's account. To admit other clients, set rpc_auth, and give the token to all clients and handlers"
+            .to_owned(),
+        _ if *user == User::Unverified => "Permission denied: this agent cannot verify the users of TCP clients. Run fyrd \
+            as root or as the agent's user, on the agent's host or in its container; its log says if that needs \
+            rpc_socket. Serf's clients and remote clients need rpc_auth, and then all clients and handlers need its token"
             .to_owned(),
         // A token alone would lock out handlers and readers.
         _ => "Permission denied: run fyrd as root or as the agent's user, on the agent's host. To admit other users, \
@@ -90,6 +96,8 @@ pub(super) fn is_read_only(request: &Request) -> bool {
             .iter()
             .all(|filter| filter.is_member_filter() || !filter.is_valid()),
         Request::Event(_)
+        | Request::EventResults(_)
+        | Request::ListEvents
         | Request::ForceLeave(_)
         | Request::ForceLeaveFailed(_)
         | Request::Join(_)
@@ -119,6 +127,7 @@ pub(super) fn is_allowed_after_leave(request: &Request) -> bool {
         | Request::Respond(_)
         | Request::Ping(_)
         | Request::Handlers
+        | Request::ListEvents
         | Request::Leave => true,
         Request::OwnKeys(body) => body.change == "list",
         Request::Hosts(body) => *body == HostsRequest::default(),
@@ -138,10 +147,11 @@ mod tests {
         use Permissions::{All, None, Read};
         let socket: Rc<str> = "/a".into();
         for (origin, user, without, with) in [
-            (Origin::SoleSocket, User::Unchecked, All, None),
-            (Origin::SoleSocket, User::Trusted, All, None),
-            (Origin::SoleSocket, User::Other("1".to_owned()), Read, None),
-            (Origin::SoleSocket, User::Unknown, Read, None),
+            (Origin::Main, User::Unchecked, All, None),
+            (Origin::Main, User::Trusted, All, None),
+            (Origin::Main, User::Other("1".to_owned()), Read, None),
+            (Origin::Main, User::Unverified, Read, None),
+            (Origin::Main, User::Unknown, Read, None),
             (Origin::AdminSocket, User::Unchecked, All, All),
             (Origin::Local(socket.clone()), User::Trusted, Read, Read),
             (Origin::Remote(socket), User::Trusted, Read, None),

@@ -17,10 +17,11 @@ use super::permissions::Permissions;
 use super::subscriptions::Subscriptions;
 use super::{Backend, keys};
 use crate::listen::{Origin, User};
+use crate::results::Follower;
 use crate::rpc::types::{
     AuthRequest, CountedMembers, ForceLeaveFailedResponse, HandlersResponse, HandshakeRequest, IPC_VERSION,
-    JoinRequest, JoinResponse, MembersFilteredRequest, MembersLongResponse, MembersResponse, PingResponse,
-    RelayedAcksResponse, Request,
+    JoinRequest, JoinResponse, ListEventsResponse, MembersFilteredRequest, MembersLongResponse,
+    MembersResponse, PingResponse, RelayedAcksResponse, Request,
 };
 use fyrd_core::serf::keyring::KeyOp;
 use fyrd_runtime::host_keys::lead::Rotation;
@@ -43,14 +44,16 @@ pub(super) struct Session<B> {
     pub events: UnansweredEvents,
     /// The key rotation that this client has started. It ends with the connection.
     pub rotation: Option<Rotation>,
+    /// The event whose results this client has asked for.
+    follower: Option<Follower>,
     has_handshake: bool,
     /// The permissions that the client's tokens have granted.
     granted: Permissions,
     /// The client's address.
     source: String,
     pub origin: Origin,
-    /// The client's user, from the handshake on.
-    pub user: User,
+    /// The client's user. `None` until the handshake, if it has to be looked up.
+    pub user: Option<User>,
     auth_throttle: AuthThrottle,
     filter_throttle: FilterThrottle,
     member_cache: Rc<MemberListCache>,
@@ -60,6 +63,8 @@ pub(super) struct Session<B> {
 pub(super) async fn deny(reply: &Reply, request: &Request, reason: String) -> Result<(), Problem> {
     match request {
         Request::Join(_)
+        | Request::EventResults(_)
+        | Request::ListEvents
         | Request::ForceLeaveFailed(_)
         | Request::Ping(_)
         | Request::InstallKey(_)
@@ -104,7 +109,7 @@ impl<B: Backend> Session<B> {
     pub fn new(
         backend: B,
         subscriptions: Subscriptions,
-        (source, origin): (String, Origin),
+        (source, origin, user): (String, Origin, Option<User>),
         auth_throttle: AuthThrottle,
         filter_throttle: FilterThrottle,
         member_cache: Rc<MemberListCache>,
@@ -114,11 +119,12 @@ impl<B: Backend> Session<B> {
             subscriptions,
             events: UnansweredEvents::default(),
             rotation: None,
+            follower: None,
             has_handshake: false,
             granted: Permissions::None,
             source,
             origin,
-            user: User::Unknown,
+            user,
             auth_throttle,
             filter_throttle,
             member_cache,
@@ -130,10 +136,15 @@ impl<B: Backend> Session<B> {
         self.has_handshake
     }
 
+    /// The client's user, as far as it is known.
+    pub fn user(&self) -> &User {
+        self.user.as_ref().unwrap_or(&User::Unknown)
+    }
+
     /// The requests that the client may make.
     pub fn permissions(&self) -> Permissions {
         let has_token = self.backend.rpc_auth().is_some();
-        Permissions::of(&self.origin, &self.user, has_token).max(self.granted)
+        Permissions::of(&self.origin, self.user(), has_token).max(self.granted)
     }
 
     pub async fn perform(&mut self, reply: &Reply, request: Request) -> Result<Next, Problem> {
@@ -197,6 +208,14 @@ impl<B: Backend> Session<B> {
                 let accepting = backend.user_event(body.name, body.payload, body.coalesce);
                 self.events.add(reply, accepting).await?;
             }
+            Request::EventResults(body) => {
+                let (error, results) = split_error(backend.event_results(&mut self.follower, body).await);
+                reply.send(&error, Some(&results)).await?;
+            }
+            Request::ListEvents => {
+                let (error, events) = split_error(backend.list_events().await);
+                reply.send(&error, Some(&ListEventsResponse { events })).await?;
+            }
             Request::Stream(body) => {
                 let filters = &body.r#type;
                 subscriptions.open_stream(backend, reply, filters).await?;
@@ -241,9 +260,10 @@ impl<B: Backend> Session<B> {
 
     /// Checks a token. If the agent has no token, the empty token is right, as in Serf.
     async fn auth(&mut self, reply: &Reply, body: &AuthRequest) -> Result<(), Problem> {
-        // The admin socket needs no token. Accept any, because a handler that has outlived the previous agent still
-        // sends that agent's token.
-        if matches!(self.origin, Origin::AdminSocket) {
+        // A handler that has outlived the previous agent still sends that agent's token. So accept any from a client
+        // that needs none.
+        let needs_no_token = self.granted == Permissions::None && self.permissions() == Permissions::All;
+        if needs_no_token && self.backend.handlers_token().is_some() {
             return reply.acknowledge(Ok(())).await;
         }
 
@@ -264,7 +284,7 @@ impl<B: Backend> Session<B> {
         }
 
         let granted = if is_handlers {
-            Permissions::of_user(&self.user)
+            Permissions::of_handlers_token(self.user())
         } else if presented.is_empty() {
             Permissions::None
         } else {

@@ -237,16 +237,18 @@ impl Backend for FakeAgent {
         }
     }
 
-    async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Problem> {
+    async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<(KeyResponse, String), Problem> {
         self.record_call(format!("{op:?} {}", key.0.escape_ascii()));
         let message = "Keyring is empty (encryption not enabled)".to_owned();
-        Ok(KeyReport {
+        let report = serf::KeyReport {
             nodes: 2,
             responses: 2,
             errors: 2,
             messages: BTreeMap::from([("n1".to_owned(), message)]),
-            ..KeyReport::default()
-        })
+            ..serf::KeyReport::default()
+        };
+        let error = fyrd_core::serf::keyring::key_verdict(&report).unwrap_err();
+        Ok((key_response(report, op == KeyOp::List), error))
     }
 
     fn handlers_token(&self) -> Option<&str> {
@@ -295,6 +297,18 @@ impl Backend for FakeAgent {
 
     async fn redeem_recovery_token(&self, _text: &str) -> Result<Vec<LocalKey>, Problem> {
         Err("This agent keeps no host keys".into())
+    }
+
+    async fn list_events(&self) -> Result<Vec<ListedEvent>, Problem> {
+        Ok(Vec::new())
+    }
+
+    async fn event_results(
+        &self,
+        _slot: &mut Option<Follower>,
+        _request: EventResultsRequest,
+    ) -> Result<EventResultsResponse, Problem> {
+        Ok(EventResultsResponse::default())
     }
 
     async fn rotate(

@@ -1,5 +1,6 @@
 //! Tests of scripts on Unix.
 
+use std::assert_matches;
 use std::time::Instant;
 
 use super::*;
@@ -185,10 +186,7 @@ async fn a_script_that_cannot_start_is_a_failure() {
         inherit_stderr: false,
     };
     let outcome = run(&script, std::future::pending()).await;
-    assert!(
-        matches!(outcome.result, Err(Failure::NotStarted(_))),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome.result, Err(Failure::NotStarted(_)), "{outcome:?}");
 }
 
 fn is_running(pid: &str) -> bool {

@@ -1,5 +1,6 @@
 //! Tests of scripts on Windows.
 
+use std::assert_matches;
 use std::os::windows::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -67,8 +68,9 @@ async fn outcome_has_the_output_and_exit_status_of_the_script() {
 
     for command in ["nosuchprogram x", "\"", ""] {
         let outcome = run_for(Shell::None, command, None).await;
-        assert!(
-            matches!(outcome.result, Err(Failure::NotStarted(_))),
+        assert_matches!(
+            outcome.result,
+            Err(Failure::NotStarted(_)),
             "{command}: {outcome:?}"
         );
     }
@@ -162,6 +164,6 @@ async fn a_batch_file_that_another_program_holds_fails_to_start() {
             .open(&path)
             .unwrap();
         let held = run_for(Shell::System, &command, None).await;
-        assert!(matches!(held.result, Err(Failure::NotStarted(_))), "{held:?}");
+        assert_matches!(held.result, Err(Failure::NotStarted(_)), "{held:?}");
     }
 }

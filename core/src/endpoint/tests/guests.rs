@@ -1,5 +1,7 @@
 //! Gateways (relays) and their guests (hosts behind NAT): ports, TCP tunnels and relayed streams.
 
+use std::assert_matches;
+
 use super::network::host_at;
 use super::*;
 use crate::node::LocalAddress;
@@ -12,7 +14,7 @@ fn a_relay_forgets_a_tunnel_that_the_peer_has_closed() {
     gateway.handle_link(at(0), LinkEvent::TunnelClosed(id));
     // The same address now asks for a port by UDP.
     gateway.handle_datagram(at(0), Link::Gossip, addr(5), &mut port_request(KEY, 0));
-    assert!(matches!(outputs(&mut gateway)[..], [Output::Transmit { .. }]));
+    assert_matches!(outputs(&mut gateway)[..], [Output::Transmit { .. }]);
     gateway.handle_timeout(at(100));
     assert!(
         !outputs(&mut gateway)
@@ -25,7 +27,7 @@ fn a_relay_forgets_a_tunnel_that_the_peer_has_closed() {
 fn a_relay_rejects_a_tunnelled_packet_encrypted_with_another_key() {
     let (mut gateway, id) = gateway_with_guest();
     gateway.handle_tunnel(at(0), id, &frame(Some(addr(1)), &port_request(OTHER_KEY, 0)));
-    assert!(matches!(outputs(&mut gateway)[..], [Output::Rejected { .. }]));
+    assert_matches!(outputs(&mut gateway)[..], [Output::Rejected { .. }]);
 }
 
 /// Passes a key query to the guest's port, on stream 1.

@@ -141,3 +141,21 @@ fn resolve_seed(network: &mut Network) {
         .handle_input(now, Input::LookedUp(vec![looked_up]));
     network.settle();
 }
+
+/// The seed can decrypt both offers, but its reply is encrypted with its primary key.
+#[test]
+fn a_seed_does_not_list_a_host_that_cannot_read_its_reply() {
+    let both = |primary: &str, other: &str| {
+        Keyring::from_keys(vec![primary.parse().unwrap(), other.parse().unwrap()]).unwrap()
+    };
+    for (keys, members) in [(ring(OTHER_KEY), 1), (both(OTHER_KEY, KEY), 2), (ring(KEY), 2)] {
+        let mut joiner = config(2).with_keyring(keys);
+        joiner.nat_mode = NatMode::Auto;
+        let mut network = Network::new([config(1).with_keyring(both(KEY, OTHER_KEY)), joiner]);
+        network.join(2, 1);
+        network.run(1000);
+        for host in [1, 2] {
+            assert_eq!(network.host(host).node().stats().members, members, "host {host}");
+        }
+    }
+}

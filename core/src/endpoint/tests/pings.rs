@@ -1,5 +1,7 @@
 //! Diagnostic pings from host 1.
 
+use std::assert_matches;
+
 use super::network::{Datagram, DialFilter, STEP, host_at};
 use super::*;
 use crate::node::Failure;
@@ -141,7 +143,7 @@ fn a_full_size_ack_after_the_loss_series_does_not_shorten_the_wait_for_other_ack
     network.run(800);
     assert!(network.outputs.is_empty(), "{:?}", network.outputs);
     network.run(200);
-    assert!(matches!(network.outputs[..], [(1, Output::Pinged { .. })]));
+    assert_matches!(network.outputs[..], [(1, Output::Pinged { .. })]);
 }
 
 /// Lets small dials pass, and fails those that fill a segment.
@@ -375,8 +377,7 @@ fn a_ping_report_waits_for_the_tcp_result() {
         );
 
         endpoint.handle_dialled(at(10), id, to, reply);
-        assert!(
-            matches!(&outputs(&mut endpoint)[..], [Output::Pinged { report, .. }] if report.tcp == expected)
+        assert_matches!(&outputs(&mut endpoint)[..], [Output::Pinged { report, .. }] if report.tcp == expected
         );
     }
 }

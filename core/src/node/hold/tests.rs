@@ -1,5 +1,6 @@
 //! Tests of holding outgoing messages until their clocks are on disk.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::*;
@@ -426,7 +427,7 @@ fn a_member_clock_that_this_node_has_broadcast_is_committed_at_once() {
     fixture
         .hold
         .update_after_input(fixture.now, marks, marks, fixture.live);
-    assert!(matches!(fixture.hold.poll_commit(), Some(Effect::Commit(commit)) if commit.marks == marks));
+    assert_matches!(fixture.hold.poll_commit(), Some(Effect::Commit(commit)) if commit.marks == marks);
 }
 
 #[test]
@@ -460,4 +461,28 @@ fn sent_clocks_do_not_count_as_persisted_with_a_failed_or_missing_store() {
     );
     assert!(!fixture.hold.are_sent_clocks_stored());
     assert!(!OutputHold::new(false, Marks::default(), Time::ZERO).are_sent_clocks_stored());
+}
+
+#[test]
+fn a_slow_disk_is_not_left_to_catch_up_with_an_optional_commit() {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.broadcast("own"), NOTHING);
+    let announced = fixture.hold.broadcast_clocks;
+    let mut commit_at = |now: Time, query: u64| {
+        let hold = &mut fixture.hold;
+        hold.update_after_input(now, Marks { query, ..announced }, announced, 1);
+        hold.poll_commit_with(InstallRecord::default, || u64::MAX);
+        std::iter::from_fn(|| hold.poll_released()).find_map(|output| match output {
+            Outgoing::Effect(Effect::Commit(commit)) => Some(commit),
+            _ => None,
+        })
+    };
+
+    commit_at(Time::ZERO, 2);
+    assert!(commit_at(Time::ZERO, 3).unwrap().is_optional);
+    let last = commit_at(Time::ZERO + DISK_WAIT_TIMEOUT, 3).unwrap();
+    assert!(!last.is_optional);
+
+    fixture.hold.handle_store(StoreStatus::Stored(last.number));
+    assert!(fixture.hold.are_sent_clocks_stored());
 }

@@ -2,6 +2,8 @@
 //!
 //! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key*, *order* and *withdrawal*.
 
+use std::assert_matches;
+
 use super::*;
 use crate::node::{self, Node, NodeConfig, StoreStatus};
 use crate::rotation::testing::*;
@@ -21,6 +23,7 @@ fn receive_key_query(host: &mut Host, op: KeyOp, number: u8, claim: Option<(u64,
         leader: &format!("leader {rotation}"),
         rotation,
         term: term as u8,
+        report: 0,
     };
     request.encode(&mut payload);
 
@@ -217,10 +220,7 @@ fn a_new_key_encrypted_for_a_stale_challenge_is_refused() {
                     .handle_operator_change(cx, 1, Change::Replace(key(OTHER)))
             });
             assert!(finish_save(&mut host, Input::Saved(Ok(()))));
-            assert!(matches!(
-                host.shared.outputs.pop_front(),
-                Some(Output::Changed { .. })
-            ));
+            assert_matches!(host.shared.outputs.pop_front(), Some(Output::Changed { .. }));
         }
         if let Some(Output::Job { id, .. }) = job {
             let result = Ok(KeyBytes(key(NEW).to_text().as_bytes().to_vec().into()));
@@ -286,9 +286,9 @@ fn a_follower_refuses_to_undo_a_completed_rotation() {
     let mut host = Host::new("a", 0);
     host.set_ring(ring(&[NEW]));
     let reply = send_order(&mut host, NEW, Step::Remove.as_str(), "status");
-    assert!(matches!(reply, Some(Reply::Done(_))), "{reply:?}");
+    assert_matches!(reply, Some(Reply::Done(_)));
     let reply = send_order(&mut host, NEW, CONTROL_STEP, &Control::Withdraw(1).to_string());
-    assert!(matches!(reply, Some(Reply::Failed(_))), "{reply:?}");
+    assert_matches!(reply, Some(Reply::Failed(_)));
 }
 
 fn change_by_hand(host: &mut Host, change: Change) {
@@ -406,7 +406,7 @@ fn a_key_list_query_is_answered_during_a_rotation() {
             let no_key = KeyBytes::default();
             manager
                 .follower
-                .handle_query(cx, Source::Local(1), KeyOp::List, no_key, None);
+                .handle_query(cx, Source::Local(1), KeyOp::List, no_key, Extras::default());
         });
 
         let (_, answer) = cluster.b.shared.local_responses.pop_front().unwrap();

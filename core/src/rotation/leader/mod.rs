@@ -20,6 +20,7 @@ use std::time::Duration;
 use fyrd_keys::{Key, Keyring};
 
 use super::follower::{Follower, Interference};
+use super::holders::ReportedHolders;
 use super::{
     Cause, Command, Context, Doubt, Doubts, JobId, NOTE_MAX, Plan, Primary, Progress, RotationId, Stage,
     Stop, report_progress,
@@ -137,6 +138,10 @@ pub(super) struct Leader {
     notes: Vec<String>,
     /// The keys that the members listed in [`Task::Survey`].
     surveyed_keys: KeyReport,
+    /// The absent key holders that the members reported there.
+    reported_holders: ReportedHolders,
+    /// How often the rotation has begun to wait for a member that is not alive.
+    absence_count: usize,
     tasks: Vec<Task>,
     /// The number of tasks, from the start of `tasks`, that members may execute. A rollback lowers it.
     open_task_count: usize,
@@ -208,6 +213,7 @@ impl Leader {
                     vec![Task::Install, Task::Use],
                 )
             }
+            Plan::Single(_) => unreachable!("a single step has its own state machine"),
             Plan::Withdrawal {
                 fingerprint,
                 is_forced,
@@ -244,6 +250,8 @@ impl Leader {
             fallback: None,
             notes: Vec::new(),
             surveyed_keys: KeyReport::default(),
+            reported_holders: ReportedHolders::default(),
+            absence_count: 0,
             tasks,
             open_task_count: 0,
             highest_open_task_count: 0,
@@ -298,6 +306,7 @@ impl Leader {
             }
             _ if !self.is_paused => return,
             (Command::Switch { new, old, fallback }, Kind::Ordinary) if self.key.is_none() => {
+                self.reported_holders = ReportedHolders::new(&self.surveyed_keys, &new, false);
                 self.key = Some(new);
                 self.old_keys = old;
                 self.fallback = fallback;

@@ -15,13 +15,13 @@ use fyrd_keys::Key;
 use super::{Kind, Leader, Mode, RequestId, Task};
 use crate::rotation::follower::{Follower, Source};
 use crate::rotation::messages::{
-    self, Binding, CONTROL_STEP, Challenge, Control, REFUSAL_PREFIX, Reply, STATUS_REQUEST, Step,
+    self, Binding, CONTROL_STEP, Challenge, Control, REFUSAL_PREFIX, Reply, Step,
 };
 use crate::rotation::{Context, Doubt, Job, JobId, Primary};
 use crate::serf::keyring::{KeyBytes, KeyOp, KeyText};
 use crate::serf::{INTERNAL_PREFIX, KeyReport, PING_QUERY, QueryKey, QueryParams, QueryUpdateKind};
 use crate::time::Time;
-use crate::wire::rotation::{Claim, RotationRequest, Term};
+use crate::wire::rotation::{Claim, Extras, ReportRequest, RotationRequest, Term};
 use crate::wire::{KeyResponse, SerfMessage, ext};
 
 /// How long a member waits for a hanging disk before it responds.
@@ -135,8 +135,8 @@ impl Leader {
                 self.send_key_query(cx, follower, name, kind, is_last);
                 return;
             }
-            RequestKind::Task(Task::Use) => (Step::Use.as_str(), STATUS_REQUEST.to_owned()),
-            RequestKind::Task(Task::RemoveOthers) => (Step::Remove.as_str(), STATUS_REQUEST.to_owned()),
+            RequestKind::Task(Task::Use) => (Step::Use.as_str(), String::new()),
+            RequestKind::Task(Task::RemoveOthers) => (Step::Remove.as_str(), String::new()),
             RequestKind::Task(Task::StoreNote(place)) => {
                 (CONTROL_STEP, Control::Note(&self.notes[place]).to_string())
             }
@@ -318,7 +318,7 @@ impl Leader {
             RequestKind::UseFallbackKey => (KeyOp::Use, self.fallback.as_ref()),
             _ => (KeyOp::List, None),
         };
-        let key = KeyBytes(key.map(Key::to_wire).unwrap_or_default());
+        let key = KeyBytes(key.map_or_default(Key::to_wire));
 
         let is_firm = self.open_task_count > self.index_of(Task::Verify).min(self.index_of(Task::StopUsing));
         let claim = Claim {
@@ -332,14 +332,22 @@ impl Leader {
             },
         };
 
+        let extras = Extras {
+            claim: Some(claim),
+            report: ReportRequest {
+                holders: self.kind == Kind::Ordinary && kind == RequestKind::Task(Task::Survey),
+                ..ReportRequest::default()
+            },
+        };
+
         if *name == self.local_name {
             let number = self.register_local_request(cx, kind, ExpectedResponse::KeyResponse);
-            follower.handle_query(cx, Source::Local(number), op, key, Some(claim));
+            follower.handle_query(cx, Source::Local(number), op, key, extras);
             return;
         }
 
         let mut payload = Vec::with_capacity(512);
-        RotationRequest::new(&key.0, &claim).encode(&mut payload);
+        RotationRequest::new(&key.0, &extras).encode(&mut payload);
         let query = format!("{INTERNAL_PREFIX}{}", op.query_name());
         self.send_query(cx, name, kind, ExpectedResponse::KeyResponse, query, payload);
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::requests::PendingRequest;
 use super::{Kind, Leader, Task};
+use crate::rotation::holders::Handled;
 use crate::rotation::{Context, Doubt, Doubts, LEASE, Primary, REJOIN_WAIT, rejoin_wait_cutoff};
 use crate::serf::MemberStatus;
 use crate::serf::keyring::KeyBytes;
@@ -185,23 +186,22 @@ impl Leader {
         !is_own && peer.confirmed_task_count > 0 && !self.has_confirmed_all(peer)
     }
 
-    /// The left members whose rejoin wait is over, and that the rotation must not lock out. There are none once the
-    /// leader uses the new key: it switches last, so a member that has left since has that key.
+    /// The absent key holders for which the rotation does not wait, and which it must not lock out. There are none once the
+    /// leader has switched: it switches last, so a member that has left since has that key.
     pub(super) fn members_at_risk(&self, cx: &Context<'_>) -> Doubts {
-        let changes_primary =
-            matches!((&self.key, &*cx.ring), (Some(new), Some(ring)) if new != ring.primary());
-        let Scope::AllBut(skip) = &self.scope else {
+        let (Some(new), Some(ring), Scope::AllBut(skip)) = (&self.key, &*cx.ring, &self.scope) else {
             return Doubts::new();
         };
-        if self.skips_left || !changes_primary {
+        let has_switched = new == ring.primary() && self.highest_open_task_count > self.index_of(Task::Use);
+        if self.skips_left || has_switched {
             return Doubts::new();
         }
 
-        cx.node
-            .left_without_exemption()
-            .filter(|name| !self.restarting_members.contains(*name) && !skip.contains(&***name))
-            .map(|name| (name.to_string(), Doubt::Absent(Some(MemberStatus::Left))))
-            .collect()
+        let handled = Handled {
+            includes: &|name| self.peers.contains_key(name) || skip.contains(name),
+            absent_count: self.absence_count + skip.len(),
+        };
+        self.reported_holders.at_risk(cx.node, &handled)
     }
 
     pub(super) fn has_confirmed(&self, peer: &Peer, task: Task) -> bool {
@@ -289,7 +289,9 @@ impl Leader {
             let status = statuses.get(&name).copied();
             let absence = (status != Some(MemberStatus::Alive) && name != self.local_name)
                 .then_some(Doubt::Absent(status));
-            self.peers.entry(name).or_default().not_alive_reason = absence;
+            let peer = self.peers.entry(name).or_default();
+            self.absence_count += usize::from(peer.not_alive_reason.is_none() && absence.is_some());
+            peer.not_alive_reason = absence;
         }
     }
 }

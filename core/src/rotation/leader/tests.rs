@@ -3,6 +3,8 @@
 mod exclusive;
 mod ordinary;
 
+use std::assert_matches;
+
 use super::*;
 use crate::rotation::testing::*;
 use crate::rotation::{Change, Input, Manager};
@@ -138,7 +140,7 @@ fn a_third_rotation_is_refused_while_a_second_is_queued() {
     let refusal = Progress::Stopped(Stop::at_start(Cause::Rival("a".to_owned())));
     let reports = cluster.a.progress.iter().filter(|(of, _)| *of == rotation_id(3));
     assert!(reports.eq([&(rotation_id(3), refusal)]));
-    assert!(matches!(cluster.a.progress.last(), Some((of, Progress::Surveyed(_))) if *of == rotation_id(2)));
+    assert_matches!(cluster.a.progress.last(), Some((of, Progress::Surveyed(_))) if *of == rotation_id(2));
 }
 
 /// A member that has restarted from a snapshot of Serf refuses queries with an earlier time.

@@ -11,11 +11,13 @@ use tracing::warn;
 
 use super::cluster_time::millis;
 use super::install::Install;
+use crate::escape::escaped;
 use crate::serf::context::Context;
 use crate::serf::memory::{EarlyEvent, PersistedState, Record};
-use crate::serf::{Event, Timer};
+use crate::serf::{Event, EventId, Timer};
 use crate::time::Time;
 use crate::wire::UserEvent;
+use crate::wire::previous::event_hash;
 
 /// The longest time for which an event waits for the join before this node's own handlers run. It covers two attempts
 /// of `-retry-join`.
@@ -104,6 +106,15 @@ impl EarlyEvents {
         let unstamped = queue.iter_mut().filter(|queued| queued.event.stamp == 0);
         for (stamp, queued) in (last_write..).zip(unstamped) {
             queued.event.stamp = stamp;
+        }
+        for queued in queue
+            .iter_mut()
+            .filter(|queued| queued.event.id == EventId::default())
+        {
+            let EarlyEvent {
+                stamp, name, payload, ..
+            } = &queued.event;
+            queued.event.id = new_id(cx, *stamp, name, payload);
             queued.record(cx);
         }
         EarlyEvents {
@@ -147,11 +158,13 @@ impl EarlyEvents {
         }
 
         let last = self.queue.back().map(|last| &last.event);
+        let stamp = event.stamp.max(last.map_or(0, |last| last.stamp + 1));
         let event = EarlyEvent {
             number: last.map_or(0, |last| last.number + 1),
+            id: new_id(cx, stamp, event.name, event.payload),
             name: event.name.to_owned(),
             payload: event.payload.to_vec(),
-            stamp: event.stamp.max(last.map_or(0, |last| last.stamp + 1)),
+            stamp,
             coalesce: event.coalesce,
             is_handled: false,
         };
@@ -256,7 +269,7 @@ impl EarlyEvents {
                 target: "serf",
                 "Sending user event '{}' before this agent has joined its cluster: members that run Serf may skip it \
                  as old",
-                oldest.event.name.escape_debug()
+                escaped(&oldest.event.name)
             );
         }
         Some(oldest)
@@ -278,7 +291,7 @@ impl EarlyEvents {
                 target: "serf",
                 "Handling user event '{}' on this host only: the other members get it once this agent has joined its \
                  cluster",
-                queued.event.name.escape_debug()
+                escaped(&queued.event.name)
             );
             let stamp = queued.event.stamp.min(install.clock.next_stamp(cx.now));
             cx.emit_event(Event::User {
@@ -286,7 +299,7 @@ impl EarlyEvents {
                 name: queued.event.name.clone(),
                 payload: queued.event.payload.clone(),
                 coalesce: queued.event.coalesce && !queued.must_drop_coalesce_flag(cx),
-                origin: install.origin(cx.now, stamp, Some(Arc::clone(&cx.facts.name))),
+                origin: install.origin(cx.now, queued.event.id, stamp, Some(Arc::clone(&cx.facts.name))),
             });
         }
     }
@@ -310,6 +323,11 @@ impl EarlyEvents {
         }
     }
 
+    /// The events, oldest first.
+    pub fn events(&self) -> impl DoubleEndedIterator<Item = &EarlyEvent> {
+        self.queue.iter().map(|queued| &queued.event)
+    }
+
     pub fn len(&self) -> usize {
         self.queue.len()
     }
@@ -317,4 +335,9 @@ impl EarlyEvents {
     fn end_of_wait(&self) -> Option<Time> {
         Some(self.first_peer_at? + WAIT_AFTER_FIRST_PEER)
     }
+}
+
+/// The ID of an event that is accepted at this stamp, and has no Lamport time yet.
+fn new_id(cx: &Context, stamp: u64, name: &str, payload: &[u8]) -> EventId {
+    EventId::of(&cx.facts.name, stamp, event_hash(0, name, payload))
 }

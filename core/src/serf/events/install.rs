@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::cluster_time::{ClusterClock, millis};
 use crate::serf::context::Context;
 use crate::serf::memory::{FirstDoubt, InstallRecord, PersistedState, Record, SeenEvent};
-use crate::serf::types::Origin;
+use crate::serf::types::{EventId, Origin};
 use crate::swim::delegate::{JoinId, JoinRequests};
 use crate::time::Time;
 use crate::wire::{EventFilter, Founded, InstallState};
@@ -85,6 +85,7 @@ pub(super) struct Install {
     /// The stored state, with the time of the last run's last write.
     state: InstallRecord,
     seeds_hash: u64,
+    started_at: Time,
     /// True once this run has compared its time with a peer's.
     is_synced: bool,
     /// True if a first contact accepts the events from before it.
@@ -108,6 +109,7 @@ impl Install {
             clock,
             state,
             seeds_hash: startup.seeds_hash,
+            started_at: cx.now,
             is_synced: false,
             replays: cx.config.replay,
             settles_from: None,
@@ -173,8 +175,9 @@ impl Install {
     }
 
     /// What listeners learn about the sending of an event.
-    pub fn origin(&self, now: Time, stamp: u64, sender: Option<Arc<str>>) -> Origin {
+    pub fn origin(&self, now: Time, id: EventId, stamp: u64, sender: Option<Arc<str>>) -> Origin {
         Origin {
+            id,
             stamp,
             sender,
             sent_at: self.clock.moment_of(stamp, now),
@@ -225,7 +228,7 @@ impl Install {
                 .latest_stamp
                 .min(self.clock.time_at(listed_elsewhere_at, now));
             let since = self.earliest_new_stamp(listed_at, now).max(newest_old_stamp);
-            since.max(self.state.last_contact)
+            since.max(self.state.last_contact).max(self.end_of_serf_run(now))
         });
         Thresholds {
             since,
@@ -362,6 +365,15 @@ impl Install {
         self.state.founded = self.state.founded.times().chain(founded.times()).collect();
         if self.state.founded.earliest().is_none() {
             self.state.founded = Founded::from_iter([now]);
+        }
+    }
+
+    /// The cluster time up to which Serf may have handled events on this host, or 0. Its snapshot cannot reveal a repeat.
+    fn end_of_serf_run(&self, now: Time) -> u64 {
+        if self.state.keeps_all_events {
+            self.clock.time_at(self.started_at, now)
+        } else {
+            0
         }
     }
 

@@ -28,6 +28,7 @@ mod cluster_time;
 mod digest;
 mod early;
 mod install;
+mod listing;
 mod moves;
 mod order;
 mod push_pull;
@@ -39,6 +40,7 @@ mod sent;
 
 pub(super) use install::Contact;
 pub use install::Startup;
+pub use listing::{EventKey, EventStage, KeptEvent};
 pub(super) use moves::Verdict;
 pub use order::HELD_EVENT_BYTES_MAX;
 pub(super) use push_pull::PeerState;

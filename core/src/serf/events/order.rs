@@ -16,6 +16,7 @@ use tracing::{debug, warn};
 
 use super::install::Install;
 use super::remembered::{EventCache, event_size};
+use crate::escape::escaped;
 use crate::serf::context::Context;
 use crate::serf::memory::{EventRole, SeenEvent};
 use crate::serf::{Event, Timer};
@@ -351,7 +352,7 @@ impl EventOrder {
 
     fn report_late(&mut self, now: Time, event: &SeenEvent) {
         self.late_count += 1;
-        let name = event.name.escape_debug();
+        let name = escaped(&event.name);
         let ltime = event.ltime;
         let newest = self.highest_delivered_ltime;
         let text = format_args!(
@@ -388,11 +389,12 @@ pub(super) fn deliver_event(
     }
 
     cache.write_to_snapshot(cx, &event);
+    let id = event.id();
     cx.emit_event(Event::User {
         ltime: event.ltime,
         name: event.name.into(),
         payload: event.payload.into(),
         coalesce,
-        origin: install.origin(cx.now, event.stamp, event.sender),
+        origin: install.origin(cx.now, id, event.stamp, event.sender),
     });
 }

@@ -208,6 +208,7 @@ impl UserEvents {
                     coalesce: false,
                     sender: event.sender,
                     stamp: event.stamp,
+                    early_id: event.early_id,
                 };
                 let previous = predecessors.get(ltime, index);
                 if !self.accept(cx, event, Source::PushPull, || previous) {

@@ -10,6 +10,7 @@ use tracing::debug;
 use super::UserEvents;
 use super::install::FirstGossip;
 use super::remembered::Lookup;
+use crate::serf::EventId;
 use crate::serf::broadcasts::wrap_encoded;
 use crate::serf::context::Context;
 use crate::serf::memory::{EventRole, SeenEvent};
@@ -244,6 +245,7 @@ fn received(event: &UserEvent<'_>, place: u32) -> SeenEvent {
         payload: event.payload.into(),
         stamp: event.stamp,
         sender: (!event.sender.is_empty()).then(|| Arc::from(event.sender)),
+        early_id: EventId(event.early_id),
         role: EventRole::Received,
     }
 }

@@ -55,9 +55,11 @@ pub(in crate::serf) type WireRing<'a> = (Vec<Option<WireSlot<'a>>>, Predecessors
 
 /// A cached event that still has its name and payload.
 #[derive(Debug)]
-struct CachedEvent {
-    event: SeenEvent,
-    hash: u32,
+pub(super) struct CachedEvent {
+    pub event: SeenEvent,
+    pub hash: u32,
+    /// True if the event comes from the snapshot.
+    pub is_restored: bool,
     /// The sender's previous event. The snapshot does not store it, so restored events are chained instead.
     previous: Option<Previous>,
 }
@@ -172,6 +174,9 @@ impl EventCache {
             events.insert(cx, event, None, last_write);
         }
 
+        for cached in events.recent.values_mut() {
+            cached.is_restored = true;
+        }
         if cx.is_repair_enabled() {
             events.chain_restored_events();
         }
@@ -247,6 +252,11 @@ impl EventCache {
     /// The first Lamport time for which duplicates are detected.
     pub fn window_start(&self) -> u64 {
         self.clock.time().saturating_sub(self.window_len)
+    }
+
+    /// The uncompacted events, in order.
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = &CachedEvent> {
+        self.recent.values()
     }
 
     /// The uncompacted events from this Lamport time on, in order.
@@ -375,6 +385,7 @@ impl EventCache {
             CachedEvent {
                 event,
                 hash,
+                is_restored: false,
                 previous,
             },
         );
@@ -523,6 +534,7 @@ impl EventCache {
                 predecessors.insert(ltime, events.len(), *previous);
             }
             events.push(RingEvent {
+                early_id: event.early_id.0,
                 name: &event.name,
                 payload: &event.payload,
                 sender: event.sender.as_deref().unwrap_or_default(),

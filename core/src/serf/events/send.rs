@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::UserEvents;
 use super::order::deliver_event;
 use super::remembered::Lookup;
+use crate::serf::EventId;
 use crate::serf::broadcasts::user_message;
 use crate::serf::context::Context;
 use crate::serf::limits::USER_EVENT_HARD_LIMIT;
@@ -146,6 +147,7 @@ impl UserEvents {
                 payload: &queued.event.payload,
                 coalesce: queued.event.coalesce && !is_delayed,
                 sender: "",
+                early_id: queued.event.id.0,
                 stamp: queued.event.stamp.min(self.install.clock.next_stamp(cx.now)),
             };
             let role = (!queued.event.is_handled).then(|| self.role_of_new_event(cx, members));
@@ -182,6 +184,7 @@ impl UserEvents {
         let message = UserEvent {
             sender: sender.as_deref().unwrap_or_default(),
             stamp: if has_stamp { event.stamp } else { 0 },
+            early_id: if cx.is_repair_enabled() { event.early_id } else { 0 },
             ..event
         };
         let previous = self.predecessor(cx, sender.as_deref());
@@ -193,6 +196,7 @@ impl UserEvents {
                 payload: event.payload.into(),
                 stamp: event.stamp,
                 sender: sender.clone(),
+                early_id: EventId(event.early_id),
                 role: role.unwrap_or(EventRole::Sent),
             };
             self.cache

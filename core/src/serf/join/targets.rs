@@ -61,8 +61,9 @@ const PINGER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::f
 /// again, which happens each minute. The first pause is shorter than that, even with jitter.
 const DISCOVERED_BACKOFF: Backoff = Backoff::new(Duration::from_secs(45), Duration::from_secs(64 * 60));
 
-/// The first and the longest pause before a seed is dialled again, in reconnect intervals.
-const SEED_BACKOFF_INTERVALS: (u32, u32) = (2, 16);
+/// The first and the longest pause before a seed that has answered is dialled again, in reconnect intervals. The first is
+/// short, because a seed also answers while it leaves, and its successor may start at once.
+const SEED_BACKOFF_INTERVALS: (f64, f64) = (0.25, 16.0);
 
 /// Discovered addresses are joined as a batch once no new one has arrived for this time.
 const DISCOVERY_QUIET_PERIOD: Duration = Duration::from_millis(100);
@@ -247,7 +248,10 @@ impl Targets {
             is_fast_dialling: false,
             untried_peer_count: 0,
             reached_peer_count: 0,
-            seed_backoff: Backoff::new(reconnect_interval * first, reconnect_interval * longest),
+            seed_backoff: Backoff::new(
+                reconnect_interval.mul_f64(first),
+                reconnect_interval.mul_f64(longest),
+            ),
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
         }
     }

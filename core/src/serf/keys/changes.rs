@@ -10,12 +10,15 @@ use zeroize::Zeroizing;
 
 use super::Keys;
 use crate::serf::context::Context;
-use crate::serf::keyring::{self, INTERNAL_PREFIX, KeyBytes, KeyOp, KeyRestriction, KeyringResult};
+use crate::serf::keyring::{
+    self, AbsentHolders, INTERNAL_PREFIX, KeyBytes, KeyOp, KeyRestriction, KeyringResult, Storage,
+};
 use crate::serf::members::MemberList;
 use crate::serf::responses::OpenQuery;
 use crate::serf::types::{Effect, KeyringId, Outgoing, QueryParams};
-use crate::wire::rotation::RotationRequest;
-use crate::wire::{KeyRequest, KeyResponse, SerfMessage};
+use crate::wire::KeyResponse;
+use crate::wire::key_reports::{WireHolder, WireKeyReport};
+use crate::wire::rotation::{Extras, RotationRequest};
 
 /// The number of queries of other nodes that may wait for an answer at the same time.
 pub const MAX_OPEN_QUERIES: usize = 4096;
@@ -26,9 +29,9 @@ const MIN_LISTED_KEY_BYTES: usize = 25;
 
 impl Keys {
     /// Builds the query that asks every member to apply a keyring operation.
-    pub fn query_params(op: KeyOp, key: &KeyBytes) -> QueryParams {
-        let mut payload = Zeroizing::new(Vec::with_capacity(96));
-        SerfMessage::KeyRequest(KeyRequest { key: &key.0 }).encode(&mut payload);
+    pub fn query_params(op: KeyOp, key: &KeyBytes, extras: &Extras) -> QueryParams {
+        let mut payload = Zeroizing::new(Vec::with_capacity(512));
+        RotationRequest::new(&key.0, extras).encode(&mut payload);
         QueryParams {
             name: format!("{INTERNAL_PREFIX}{}", op.query_name()),
             payload: payload.to_vec(),
@@ -59,7 +62,8 @@ impl Keys {
             Ok(request) => {
                 let key = KeyBytes(Zeroizing::new(request.key.to_vec()));
                 let id = KeyringId(open.key);
-                self.pending_queries.insert(open.key, (op, open, request.claim()));
+                self.pending_queries
+                    .insert(open.key, (op, open, request.extras()));
                 cx.emit(Outgoing::Keys(Effect::Keyring { id, op, key }));
             }
             Err(error) => cx.log_refusal(format_args!("a key query: {error}")),
@@ -74,11 +78,12 @@ impl Keys {
         id: KeyringId,
         result: &KeyringResult,
         remark: &str,
+        storage: Option<Storage>,
     ) -> Option<Zeroizing<Vec<u8>>> {
-        let (op, open, claim) = self.pending_queries.remove(&id.0)?;
+        let (op, open, extras) = self.pending_queries.remove(&id.0)?;
         // A rotation that waits for another member repeats its listing every few seconds, so that is not
         // logged.
-        if claim.is_none() || op != KeyOp::List {
+        if extras.claim.is_none() || op != KeyOp::List {
             info!(target: "serf", "Received {} query", op.query_name());
             if let Err(reason) = result {
                 error!(target: "serf", "Failed to {}: {reason}", op.description());
@@ -91,6 +96,20 @@ impl Keys {
             keys.len()
         } else {
             keys.len().min(room)
+        };
+
+        let absent = if extras.report.holders {
+            members.key_holder_report(cx, extras.report.ignores_serf)
+        } else {
+            AbsentHolders::default()
+        };
+        let named = absent.named.iter();
+        let report = WireKeyReport {
+            absent_count: absent.count as u64,
+            holders: named
+                .map(|(name, ltime)| WireHolder { name, ltime: *ltime })
+                .collect(),
+            storage: storage.map_or_default(|storage| storage as u8),
         };
 
         loop {
@@ -113,7 +132,7 @@ impl Keys {
                 },
             };
 
-            let answer = keyring::encode_response(response);
+            let answer = keyring::encode_response_with_report(response, report.clone());
             match open.respond(cx, members, &answer) {
                 Ok(()) => return Some(answer),
                 // Drops keys from the end until the answer fits. The message says that keys are missing.

@@ -13,23 +13,28 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fyrd_keys::Fingerprint;
+use fyrd_keys::{Fingerprint, Key, Keyring};
 
 pub use changes::MAX_OPEN_QUERIES;
 
 use super::Serf;
-use super::keyring::{KeyOp, KeyRestriction, KeyringResult, MissedPrimaryKeyChange};
+use super::keyring::{KeyOp, KeyRestriction, KeyringResult, MissedPrimaryKeyChange, Storage};
+use super::memory::{KeyHistory, KeyHolder, KeyMark};
 use super::responses::OpenQuery;
 use super::types::{CommandId, KeyringId, NoAnswer, QueryKey};
 use crate::envelope::Mismatch;
 use crate::swim::delegate::Contact;
 use crate::time::Time;
-use crate::wire::rotation::Claim;
+use crate::wire::InstallId;
+use crate::wire::key_reports::RemovedKeys;
+use crate::wire::rotation::Extras;
 
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     /// Received key queries that wait for the driver to apply their operation.
-    pending_queries: BTreeMap<QueryKey, (KeyOp, OpenQuery, Option<Claim>)>,
+    pending_queries: BTreeMap<QueryKey, (KeyOp, OpenQuery, Extras)>,
+    /// The secondary keys that the last peer has reported as removed, until the key management takes them.
+    removed_by_peer: Vec<KeyMark>,
     pub host_key_exchange: Option<Box<host_keys::Exchange>>,
     /// The stored host keys, while their exchange is paused because this node accepts plaintext.
     paused_directory: Option<host_keys::Directory>,
@@ -94,26 +99,91 @@ impl Serf {
         self.members.left_within(now, window)
     }
 
-    pub(crate) fn left_without_exemption(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.members.left_without_exemption(&self.cx)
+    /// Tells the node which keys it has. Call this at the start, and after each change.
+    pub(crate) fn set_keyring(&mut self, ring: &Keyring) {
+        let cx = &mut self.cx;
+        let installed: Vec<_> = ring.keys().map(Key::fingerprint).collect();
+        if cx.keys.history.is_none() {
+            cx.keys.history = Some(KeyHistory {
+                primary: ring.primary().fingerprint(),
+                overflowed: None,
+                marks: Vec::new(),
+            });
+            cx.record_key_history();
+        }
+        cx.update_key_history(|history| history.adjust_to(&installed, self.queries.clock.time()));
+        cx.keys.installed = installed;
+        self.members.handle_keyring_change(cx);
     }
 
-    pub(crate) fn handle_primary_key_change(&mut self, old: Fingerprint, new: Fingerprint) {
-        self.members.handle_primary_key_change(&mut self.cx, old, new);
+    pub(crate) fn note_stored_keyring(&mut self) {
+        let installed = self.cx.keys.installed.clone();
+        self.cx
+            .update_key_history(|history| history.forget_other_installations(&installed));
     }
 
-    /// The rotation that has sent a pending key query, if any.
-    pub(crate) fn rotation_lease_claim(&self, id: KeyringId) -> Option<Claim> {
-        self.keys.pending_queries.get(&id.0)?.2.clone()
+    pub(crate) fn add_key_mark(&mut self, mark: KeyMark) {
+        self.cx.update_key_history(|history| history.add(mark));
+    }
+
+    /// Notes which secondary keys the sender of a push/pull has removed.
+    pub(super) fn merge_removed_keys(&mut self, state: &[u8]) {
+        if self.cx.keys.installed.len() > 1 {
+            self.keys.removed_by_peer = self.cx.keys.removed_by_peer(&RemovedKeys::of(state));
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn key_history(&self) -> Option<&KeyHistory> {
+        self.cx.keys.history.as_ref()
+    }
+
+    pub(crate) fn has_keys_removed_by_peer(&self) -> bool {
+        !self.keys.removed_by_peer.is_empty()
+    }
+
+    pub(crate) fn take_keys_removed_by_peer(&mut self) -> Vec<KeyMark> {
+        std::mem::take(&mut self.keys.removed_by_peer)
+    }
+
+    pub(crate) fn absent_key_holders(&self) -> Vec<KeyHolder> {
+        self.members.absent_key_holders(&self.cx)
+    }
+
+    pub(crate) fn overflowed_key(&self) -> Option<Fingerprint> {
+        let primary = self.cx.keys.primary()?;
+        self.cx.keys.has_overflowed().then_some(primary)
+    }
+
+    pub(crate) fn key_holder(&self, name: &str) -> Option<&KeyHolder> {
+        self.members.key_holder(name)
+    }
+
+    /// Returns true if a live member announces no install ID, as Serf does.
+    pub(crate) fn may_have_serf_peer(&self) -> bool {
+        let mut live = self.members.iter().filter(|entry| !entry.is_gone());
+        live.any(|entry| !self.cx.is_me(&entry.facts.name) && InstallId::of(&entry.facts.meta).is_none())
+    }
+
+    /// Fyrd's fields in a pending key query.
+    pub(crate) fn key_query_extras(&self, id: KeyringId) -> Extras {
+        let pending = self.keys.pending_queries.get(&id.0);
+        pending.map_or_default(|(_, _, extras)| extras.clone())
     }
 
     /// Answers a key query with the result of its operation. `remark` is the message of a successful
     /// response.
-    pub(crate) fn answer_key_query(&mut self, id: KeyringId, result: &KeyringResult, remark: &str) {
+    pub(crate) fn answer_key_query(
+        &mut self,
+        id: KeyringId,
+        result: &KeyringResult,
+        remark: &str,
+        storage: Option<Storage>,
+    ) {
         let cx = &mut self.cx;
         let members = &self.members;
         let open = &mut self.queries.open;
-        match self.keys.respond(cx, members, id, result, remark) {
+        match self.keys.respond(cx, members, id, result, remark, storage) {
             Some(answer) => open.mark_answered(cx, id.0, &answer),
             None => open.report_no_answer(cx, members, id.0, NoAnswer::Silent, true),
         }

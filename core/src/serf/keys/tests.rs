@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 use super::*;
 use crate::serf::keyring::{HELD_BACK, KeyBytes, KeyList, NOT_FULLY_ENCRYPTED};
 use crate::serf::testing::{TestNode, encode, millis, query_from_a, secs};
-use crate::serf::{CommandId, PING_QUERY, QueryParams};
+use crate::serf::{CommandId, KeyQueryOwner, PING_QUERY, QueryParams};
 use crate::swim::delegate::Delegate;
 use crate::wire::retry::{FLAG_STATUS, Retry};
 use crate::wire::{
@@ -51,7 +51,13 @@ fn receive_retry(node: &mut TestNode, name: &str) {
 /// Starts a key operation on all members, and returns its query's Lamport time and ID.
 fn start(node: &mut TestNode, op: KeyOp) -> QueryKey {
     let key = KeyBytes(Zeroizing::new(b"k1".to_vec()));
-    node.serf.key_query(node.now, CommandId(1), op, &key);
+    node.serf.key_query(
+        node.now,
+        KeyQueryOwner::User(CommandId(1)),
+        op,
+        &key,
+        &Extras::default(),
+    );
     node.take();
     (node.last_query().ltime, node.last_query().id)
 }
@@ -94,7 +100,7 @@ fn a_retried_key_query_gets_the_cached_result() {
         receive(&mut node, &key_query(INSTALL, FLAG_STATUS));
         node.expect(&["keys: Install k1", "gossip: query 5 _serf_install-key"]);
 
-        node.serf.answer_key_query(ID, &result, "fine");
+        node.serf.answer_key_query(ID, &result, "fine", None);
         node.serf.handle_keyring(ID, &result);
         receive_retry(&mut node, INSTALL);
         node.expect(&[expected; 2]);
@@ -146,7 +152,13 @@ fn a_later_push_pull_does_not_hide_a_key_change_from_a_member() {
 fn debug_output_hides_the_key_of_a_key_query() {
     let mut node = cluster(&["a"]);
     let key = KeyBytes(vec![7; 16].into());
-    node.serf.key_query(node.now, CommandId(1), KeyOp::Install, &key);
+    node.serf.key_query(
+        node.now,
+        KeyQueryOwner::User(CommandId(1)),
+        KeyOp::Install,
+        &key,
+        &Extras::default(),
+    );
     assert!(!format!("{:?}", node.serf).contains(&"7, ".repeat(15)));
 }
 
@@ -329,8 +341,13 @@ fn a_node_starts_no_key_change_that_could_leak_a_key() {
         let mut node = cluster(&["a"]);
         node.serf.set_key_restriction(holding);
 
-        node.serf
-            .key_query(node.now, CommandId(1), op, &KeyBytes::default());
+        node.serf.key_query(
+            node.now,
+            KeyQueryOwner::User(CommandId(1)),
+            op,
+            &KeyBytes::default(),
+            &Extras::default(),
+        );
 
         match error {
             Some(error) => node.expect(&[&format!("error: {error}")]),

@@ -278,7 +278,7 @@ impl MemberList {
         for wire in failures {
             if Resolution::from_wire(wire) == Resolution::Pruned {
                 self.apply_missed_prune(cx, wire);
-                self.end_rejoin_wait_after_missed_prune(wire.name, wire.ltime);
+                self.end_rejoin_wait_after_missed_prune(cx, wire.name, wire.ltime);
             }
             let age = Duration::from_secs(wire.age);
             let is_relevant = age <= oldest && self.table.find(wire.name).is_none();

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use tracing::debug;
 
-use super::{Exemption, MemberId, MemberList};
+use super::{MemberId, MemberList};
 use crate::serf::Timer;
 use crate::serf::broadcasts::{USER_MESSAGE_TYPE, transmit_limit, user_message, wrap_encoded};
 use crate::serf::context::Context;
 use crate::serf::lamport::LamportClock;
-use crate::serf::types::MemberStatus;
+use crate::serf::types::{MemberStatus, Outgoing, host_key_events};
 use crate::swim::queue::{Subject, Token};
 use crate::wire::{JoinIntent, LeaveIntent, PushPullState, SerfMessage};
 
@@ -63,6 +63,7 @@ impl MemberList {
 
     /// Handles a gossiped leave intent, and rebroadcasts `message` if the intent is new.
     pub fn receive_leave(&mut self, cx: &mut Context, intent: &LeaveIntent<'_>, message: &[u8]) {
+        report_removal(cx, intent, false);
         let is_new = self.handle_leave(cx, intent);
         rebroadcast(
             cx,
@@ -102,6 +103,7 @@ impl MemberList {
             prune,
             forced,
         };
+        report_removal(cx, &intent, true);
         self.handle_leave(cx, &intent);
         let is_heard = self.has_peers(cx);
         if is_heard {
@@ -141,7 +143,7 @@ impl MemberList {
         let Some((id, entry)) = self.find(node) else {
             let is_new = self.buffer_intent(cx, node, ltime, true);
             if is_removal && is_new {
-                self.exempt(node, Exemption::Removed);
+                self.note_removal(cx, node, ltime);
             }
             return is_new;
         };
@@ -158,9 +160,8 @@ impl MemberList {
         let erases = prune && is_tie && entry.is_gone();
         if ltime <= entry.status_ltime && !contradicts_join && !erases {
             // The same holds for a `force-leave`.
-            if is_removal && is_tie && entry.status == MemberStatus::Left && !self.is_removed(node) {
-                self.exempt(node, Exemption::Removed);
-                self.request_snapshot_record(cx, id);
+            if is_removal && is_tie && entry.status == MemberStatus::Left {
+                self.note_removal(cx, node, ltime);
             }
             return false;
         }
@@ -172,7 +173,7 @@ impl MemberList {
         }
 
         if is_removal {
-            self.exempt(node, Exemption::Removed);
+            self.note_removal(cx, node, ltime);
         }
         self.apply_leave_intent(cx, id, ltime);
         if prune {
@@ -307,6 +308,17 @@ impl MemberList {
                 queue_intent(cx, node, IntentKind::Urgent, message, None);
             }
         }
+    }
+}
+
+/// Tells the caller of a `force-leave`, which cancels the host's grants even if it has been reaped.
+fn report_removal(cx: &mut Context, intent: &LeaveIntent<'_>, is_local: bool) {
+    if intent.forced || intent.prune {
+        let name = intent.node.to_owned();
+        cx.emit(Outgoing::HostKeys(host_key_events::Event::Removed {
+            name,
+            is_local,
+        }));
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{BufferedIntent, Exemption, MAX_RECENT_INTENTS, MemberId, MemberList};
+use super::{BufferedIntent, MAX_RECENT_INTENTS, MemberId, MemberList};
 use crate::serf::context::Context;
 use crate::serf::types::{MemberEventKind, MemberStatus};
 
@@ -18,8 +18,6 @@ impl MemberList {
         };
 
         entry.status_ltime = ltime;
-        // The intent refutes any `force-leave`, so the member's next leave may be a reboot.
-        self.exemptions.remove(name);
         // The member has rejoined while this node was offline, so its stored join time no longer applies.
         if self
             .alive_in_last_run
@@ -33,6 +31,10 @@ impl MemberList {
             entry.status = MemberStatus::Alive;
             self.changes_without_event += 1;
         }
+
+        // The intent refutes any `force-leave`. A member that is gone has been back since.
+        self.note_return(cx, name);
+        self.note_key_holder(cx, id, cx.keys.primary());
 
         self.request_snapshot_record(cx, id);
         true
@@ -52,7 +54,7 @@ impl MemberList {
             MemberStatus::Failed => {
                 entry.status = MemberStatus::Left;
                 let name = Arc::clone(&entry.facts.name);
-                self.exempt(&name, Exemption::Failed);
+                self.end_failed_key_holder(cx, &name);
                 self.log_and_emit_event(cx, MemberEventKind::Leave, id, " (forced)");
             }
             MemberStatus::Leaving | MemberStatus::Left => {}
@@ -96,7 +98,6 @@ impl MemberList {
 
     /// Buffers a push/pull's report that an unlisted node has completed its leave.
     pub fn buffer_completed_leave(&mut self, cx: &mut Context, name: &str, ltime: u64) {
-        self.note_leave_before_join(cx.now, name);
         self.buffer_intent(cx, name, ltime, true);
         let known = self.buffered_intents.get_mut(name);
         if let Some(known) = known.filter(|known| known.ltime == ltime) {

@@ -14,13 +14,13 @@
 //! | inherited failure | one that a peer has reported, of a member that this node does not list |
 //! | unconfirmed return | gone, then reported alive by peers; the join event waits until the member answers |
 //! | rejoin wait | the time for which a key change waits for a left member, which may be rebooting |
-//! | exempt | left, but no reason to refuse a change of the primary key |
+//! | key holder | gone, and last seen under a key that this node still has |
 
 pub mod coordinate;
-mod exemptions;
 mod inherited;
 mod intent_gossip;
 mod intent_status;
+mod key_holders;
 mod listed_since;
 mod lost;
 mod reaping;
@@ -48,8 +48,8 @@ use crate::time::Time;
 use crate::wire::near::{address_near, may_have_near_address};
 use crate::wire::{InstallId, decode_tags};
 use coordinate::Coordinates;
-use exemptions::Exemption;
 use inherited::InheritedFailures;
+use key_holders::KeyHolders;
 use lost::LostMembers;
 pub(crate) use rejoin_wait::REJOIN_WAIT;
 use status::UnconfirmedReturn;
@@ -171,10 +171,9 @@ pub(super) struct MemberList {
     /// The failed and left members, each with the time at which it failed or left. This index avoids a scan
     /// of all members.
     gone_since: BTreeMap<MemberId, Time>,
-    /// The members that block no key change, until they rejoin or refute a `force-leave`.
-    exemptions: BTreeMap<Arc<str>, Exemption>,
-    /// The unlisted members that had left before this node joined, each with the time at which a peer reported it.
-    left_before_join: BTreeMap<Arc<str>, Time>,
+    key_holders: KeyHolders,
+    /// The members that an operator has removed in this run, until they rejoin or refute it. No key change waits for them.
+    removed: BTreeSet<Arc<str>>,
     /// True if the snapshot has supplied any member.
     has_stored_members: bool,
     /// Failed or left members that peers report as alive again, but that have not answered this node yet.
@@ -213,8 +212,8 @@ impl MemberList {
             clock: LamportClock::from_time(0),
             must_announce_return: false,
             gone_since: BTreeMap::new(),
-            exemptions: BTreeMap::new(),
-            left_before_join: BTreeMap::new(),
+            key_holders: KeyHolders::default(),
+            removed: BTreeSet::new(),
             has_stored_members: false,
             unconfirmed_returns: BTreeMap::new(),
             started_at: now,
@@ -264,6 +263,12 @@ impl MemberList {
     /// The number of members that have neither failed nor left, including this node.
     pub fn live_count(&self) -> usize {
         self.table.len().saturating_sub(self.gone_since.len())
+    }
+
+    /// Returns true if a member of any status announces no install ID, as Serf does. So does Fyrd without a snapshot.
+    pub fn may_list_serf(&self) -> bool {
+        let mut entries = self.table.values();
+        entries.any(|entry| InstallId::of(&entry.facts.meta).is_none())
     }
 
     /// Returns true if this node has completed a push/pull, and lists another live member.
@@ -353,7 +358,7 @@ impl MemberList {
     /// address. This node may be one of them.
     pub fn names_by_site_local_address(&self, cx: &Context) -> BTreeMap<SocketAddr, Arc<str>> {
         let own = self.table.by_name(&cx.facts.name);
-        let own = own.map(|own| decode_tags(&own.facts.meta)).unwrap_or_default();
+        let own = own.map_or_default(|own| decode_tags(&own.facts.meta));
         let there = self.iter().filter(|entry| entry.status != MemberStatus::Left);
         let tagged = there
             .map(|entry| &entry.facts)
@@ -381,7 +386,7 @@ impl MemberList {
     pub fn snapshot_record_of(&self, now: Time, name: &str) -> Option<MemberRecord> {
         let (_, entry) = self.find(name)?;
         Some(MemberRecord {
-            facts: self.facts_to_store(&entry.facts, entry.status),
+            facts: Arc::clone(&entry.facts),
             incarnation: 0,
             status: entry.status,
             status_ltime: entry.status_ltime,
@@ -430,10 +435,11 @@ impl MemberList {
     }
 
     /// The name and the length of each table.
-    pub fn lengths(&self) -> [(&'static str, usize); 4] {
+    pub fn lengths(&self) -> [(&'static str, usize); 5] {
         [
             ("members", self.table.len()),
             ("inherited failures", self.inherited_failures.len()),
+            ("key holders", self.key_holders.len()),
             ("recent intents", self.buffered_intents.len()),
             ("coordinates", self.coordinates.len()),
         ]

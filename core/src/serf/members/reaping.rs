@@ -56,7 +56,7 @@ impl MemberList {
 
         changed.extend(self.inherited_failures.reap(cx));
         self.write_unlisted_to_snapshot(cx, changed);
-        self.reap_leaves_before_join(cx);
+        self.trim_key_holders(cx);
         self.buffered_intents
             .retain(|_, intent| now.since(intent.received_at) <= intents_last);
     }
@@ -78,7 +78,7 @@ impl MemberList {
         } else {
             info!(target: "serf", "EventMemberReap: {name}");
         }
-        self.exemptions.remove(name);
+        self.removed.remove(name);
         // Otherwise the member would count as missing, and return to the list and the snapshot.
         self.alive_in_last_run.remove(name);
         self.coordinates.forget(name);

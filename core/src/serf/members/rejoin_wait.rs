@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Exemption, MemberList};
+use super::MemberList;
+use crate::serf::context::Context;
 use crate::serf::types::MemberStatus;
 use crate::time::Time;
 
@@ -31,7 +32,7 @@ impl MemberList {
             .chain(missing)
             .filter(move |&(_, status, since)| status == MemberStatus::Left && now.since(since) < window)
             .map(|(name, ..)| name)
-            .filter(|name| !self.is_removed(name));
+            .filter(|name| !self.removed.contains(*name));
 
         let returning = self
             .unconfirmed_returns
@@ -42,12 +43,27 @@ impl MemberList {
     }
 
     /// Ends the wait for a missing member that was pruned at `ltime`, unless it has rejoined since.
-    pub(super) fn end_rejoin_wait_after_missed_prune(&mut self, name: &str, ltime: u64) {
+    pub(super) fn end_rejoin_wait_after_missed_prune(&mut self, cx: &mut Context, name: &str, ltime: u64) {
         if self.table.find(name).is_none()
             && let Some(record) = self.alive_in_last_run.get(name)
             && self.presumed_status(record).1 <= ltime
         {
-            self.exempt(name, Exemption::Removed);
+            self.note_removal(cx, name, ltime);
         }
+    }
+
+    /// Records a `force-leave` at `ltime`: key changes neither wait for the member, nor refuse because of it.
+    pub(super) fn note_removal(&mut self, cx: &mut Context, name: &str, ltime: u64) {
+        // Nothing would delete an unknown name again.
+        if self.table.find(name).is_some() || self.was_alive_in_last_run(name) {
+            self.removed.insert(name.into());
+        }
+        self.remove_key_holder(cx, name, ltime);
+    }
+
+    /// Records that a member is back in the cluster, so that its next leave may be a reboot.
+    pub(super) fn note_return(&mut self, cx: &mut Context, name: &str) {
+        self.removed.remove(name);
+        self.key_holders.forget(cx, name);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tracing::warn;
 
-use super::{Exemption, MemberEntry, MemberId, MemberList};
+use super::{MemberEntry, MemberId, MemberList};
 use crate::bounds::MAX_MEMBERS;
 use crate::serf::SwimRequest;
 use crate::serf::Timer;
@@ -46,7 +46,7 @@ impl MemberList {
             self.alive_in_last_run
                 .insert(Arc::clone(&facts.name), member.clone());
         } else if self.table.len() < MAX_MEMBERS {
-            let facts = self.restore_exemption(member);
+            let facts = self.restore_gone_member(member);
             self.insert_gone(
                 &facts,
                 *status,
@@ -83,6 +83,9 @@ impl MemberList {
             self.reaped_to_redial.forget(name);
             self.inherited_failures.take(name);
         }
+        let started_at = self.started_at;
+        self.key_holders
+            .forget_where(cx, |holder| holder.since <= started_at);
         self.changes_outside_table += 1;
         self.write_unlisted_to_snapshot(cx, unlisted);
 
@@ -187,8 +190,8 @@ impl MemberList {
         let has_tombstone = self.inherited_failures.tombstone_ltime(&facts.name).is_some();
         let since = self.inherited_failures.take(&facts.name).unwrap_or(cx.now);
         let id = self.insert_gone(facts, status, status_ltime, since, record.listed_since);
-        if has_tombstone && status == MemberStatus::Left {
-            self.exempt(&facts.name, Exemption::Failed);
+        if !has_tombstone || status != MemberStatus::Left {
+            self.note_missing_key_holder(cx, id);
         }
         self.request_snapshot_record(cx, id);
         self.log_and_emit_event(cx, kind, id, " (while this node was offline)");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tracing::{debug, info};
 
-use super::{Exemption, MemberEntry, MemberList};
+use super::{MemberEntry, MemberList};
 use crate::serf::context::Context;
 use crate::serf::tags;
 use crate::serf::types::{MemberEventKind, MemberStatus};
@@ -75,7 +75,6 @@ impl MemberList {
                 listed_since: self.listed_since_of_new_entry(cx, facts),
             };
             self.reaped_to_redial.forget(&facts.name);
-            self.left_before_join.remove(&facts.name);
             self.inherited_failures.take(&facts.name);
             self.make_room(cx);
             self.table.insert(entry)
@@ -85,7 +84,7 @@ impl MemberList {
         if must_answer {
             debug!(target: "serf", "{} is reported alive; waiting for it to answer", facts.name);
         } else {
-            self.exemptions.remove(&facts.name);
+            self.note_return(cx, &facts.name);
             self.log_and_emit_event(cx, MemberEventKind::Join, id, "");
         }
         must_answer
@@ -105,7 +104,7 @@ impl MemberList {
         let id = self.table.find(&facts.name);
         if let Some(id) = id.filter(|id| self.unconfirmed_returns.remove(id).is_some()) {
             self.changes_outside_table += 1;
-            self.exemptions.remove(&facts.name);
+            self.note_return(cx, &facts.name);
             self.log_and_emit_event(cx, MemberEventKind::Join, id, "");
         }
     }
@@ -144,6 +143,10 @@ impl MemberList {
             }
             (Alive, _) => (Failed, Some(MemberEventKind::Failed)),
         };
+        // A return that the member has not confirmed, by an answer or an intent, shows nothing about its key.
+        let was_seen = known
+            .as_ref()
+            .is_none_or(|known| known.entry.status_ltime != entry.status_ltime);
         let mut gone_since = cx.now;
         if let Some(known) = known.filter(|known| known.entry.status == Left) {
             entry.facts = known.entry.facts;
@@ -163,7 +166,9 @@ impl MemberList {
             self.gone_since.insert(id, gone_since);
         }
         if std::mem::replace(&mut entry.status, status) == Failed {
-            self.exempt(&facts.name, Exemption::Failed);
+            self.end_failed_key_holder(cx, &facts.name);
+        } else if was_seen {
+            self.note_key_holder(cx, id, cx.keys.primary());
         }
         if !self.is_isolated {
             self.changes_without_event += u64::from(self.failed_in_isolation.remove(&id));

@@ -1,8 +1,8 @@
 //! Scenario tests of the member list, driven through the whole Serf layer.
 
-mod exemptions;
 mod failures;
 mod intents;
+mod key_holders;
 mod listed_since;
 mod rejoin_wait;
 mod restart;

@@ -43,6 +43,7 @@ impl MemberList {
         for (id, _) in self.table.iter() {
             self.request_snapshot_record(cx, id);
         }
+        self.key_holders.record_all(cx);
         let known = self
             .missing_since_restart()
             .chain(self.lost_members())

@@ -21,7 +21,7 @@ mod retries;
 pub(super) use conflict::NameVote;
 pub use open::{CACHED_ANSWER_BYTES_MAX, PAST_DEADLINE};
 pub use own::MAX_OWN_QUERIES;
-pub(crate) use own::QueryOwner;
+pub(crate) use own::{KeyQueryOwner, QueryOwner};
 
 use std::time::Duration;
 

@@ -46,8 +46,25 @@ pub(crate) enum QueryOwner {
     Rotation,
     /// The vote on a conflict over this node's name.
     Vote(NameVote),
-    /// A key operation. `command` is answered when the query ends.
-    Keys { command: CommandId, report: KeyReport },
+    /// A key operation on all members. `owner` gets the report when the query ends.
+    Keys { owner: KeyQueryOwner, report: KeyReport },
+}
+
+/// Who gets the result of a key operation, as the answer to the command with this id.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum KeyQueryOwner {
+    User(CommandId),
+    /// A single step of a rotation.
+    Step(CommandId),
+}
+
+impl KeyQueryOwner {
+    pub(in crate::serf) fn answer(self, cx: &mut Context, answer: Answer) {
+        match self {
+            KeyQueryOwner::User(id) => cx.answer_command(id, answer),
+            KeyQueryOwner::Step(id) => cx.emit(Outgoing::Keys(Effect::Answer { id, answer })),
+        }
+    }
 }
 
 impl QueryOwner {
@@ -279,7 +296,7 @@ impl Queries {
     pub fn end(&mut self, cx: &mut Context, key: QueryKey) {
         match self.own.running.remove(&key).map(|query| query.owner) {
             Some(QueryOwner::Vote(vote)) => vote.end(cx),
-            Some(QueryOwner::Keys { command, report }) => cx.answer_command(command, Answer::Keys(report)),
+            Some(QueryOwner::Keys { owner, report }) => owner.answer(cx, Answer::Keys(report)),
             Some(owner) => owner.emit_update(cx, key, QueryUpdateKind::Done),
             None => {}
         }
@@ -383,6 +400,7 @@ fn expected_response(cx: &Context, params: &QueryParams, owner: &QueryOwner) -> 
         QueryOwner::User if params.name == PING_QUERY => Some(match Request::decode(&params.payload) {
             _ if params.payload.is_empty() => ExpectedResponse::Ack,
             Some(Request::Report) => ExpectedResponse::Report,
+            Some(Request::Results(_)) => ExpectedResponse::Results,
             _ => ExpectedResponse::Answer,
         }),
         QueryOwner::User if params.name.starts_with(INTERNAL_PREFIX) => None,

@@ -69,7 +69,9 @@ impl Serf {
                 exchange.answer_key_request(cx, members, query);
                 return;
             }
-            (Some(Request::Report | Request::HostKeys(_)) | None, _) => Outgoing::Effect,
+            (Some(Request::Report | Request::Results(_) | Request::HostKeys(_)) | None, _) => {
+                Outgoing::Effect
+            }
         };
         if self
             .queries

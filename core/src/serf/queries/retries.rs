@@ -55,6 +55,8 @@ pub(super) enum ExpectedResponse {
     Ack,
     /// A member's report about itself, as for `members -long`. Serf sends none.
     Report,
+    /// What a member knows about a user event. Serf and older versions of Fyrd acknowledge each copy, and send nothing.
+    Results,
     /// The answer to another internal query.
     Answer,
 }
@@ -65,7 +67,7 @@ struct AwaitedMember {
     last_response: LastResponse,
     /// The number of regular retries since the member last responded.
     unanswered_retries: u32,
-    /// The number of retries since the member's first acknowledgement without a status.
+    /// The number of retries that the member has got although it had acknowledged the query, as one without an answer does.
     retries_since_ack: u32,
     /// The index in [`Retries::relays`] of the next relay for this member.
     next_relay: usize,
@@ -162,7 +164,7 @@ impl Retries {
     /// Records a response with these flags. Returns true if its sender was still awaited.
     pub fn record_response(&mut self, from: &str, flags: u32) -> bool {
         let heard = match flags & (FLAG_ACK | FLAG_RUNNING | FLAG_FINISHED) {
-            FLAG_ACK if matches!(self.expected, ExpectedResponse::Report | ExpectedResponse::Answer) => {
+            FLAG_ACK if !matches!(self.expected, ExpectedResponse::Handler | ExpectedResponse::Ack) => {
                 LastResponse::Ack
             }
             status if status & FLAG_RUNNING != 0 => LastResponse::Running,
@@ -235,7 +237,10 @@ impl Retries {
     }
 
     fn begin_round(&mut self, cx: &mut Context, members: &MemberList) {
-        let is_report = self.expected == ExpectedResponse::Report;
+        let is_report = matches!(
+            self.expected,
+            ExpectedResponse::Report | ExpectedResponse::Results
+        );
         if is_report {
             self.awaited
                 .retain(|_, member| member.retries_since_ack < REPORT_RETRIES_AFTER_ACK);
@@ -307,8 +312,14 @@ impl Retries {
         }
 
         member.clock_at_last_retry = clock;
+        member.retries_since_ack += u32::from(match self.expected {
+            // Lost packets must not make a member look like an old version, so each retry needs a new acknowledgement.
+            ExpectedResponse::Results => {
+                member.last_response != LastResponse::Nothing && member.unanswered_retries == 0
+            }
+            _ => member.last_response == LastResponse::Ack,
+        });
         member.unanswered_retries += u32::from(self.pause_after_early_round.is_none());
-        member.retries_since_ack += u32::from(member.last_response == LastResponse::Ack);
         self.awaited.insert(Arc::clone(&to.name), member);
         1 + relays.len()
     }

@@ -62,7 +62,7 @@ fn a_restarted_node_ignores_events_older_than_the_512_in_its_snapshot() {
     records(&mut serf)
         .into_iter()
         .for_each(|record| store.apply(record));
-    store.apply(serf.install_record(NOW));
+    store.apply(Record::Install(serf.install_record(NOW)));
     store.mark(serf.snapshot_clocks());
     let persisted = store.persisted_state();
     assert_eq!(persisted.events.len(), 512);

@@ -19,6 +19,14 @@ pub struct CommandId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyringId(pub(in crate::serf) QueryKey);
 
+impl KeyringId {
+    /// The Lamport time of the operation's query.
+    pub(crate) fn ltime(self) -> u64 {
+        let (ltime, _) = self.0;
+        ltime
+    }
+}
+
 /// An entry of the node's output queue. The [endpoint](crate::endpoint) converts each to its own output type.
 #[doc(hidden)]
 #[derive(Debug)]

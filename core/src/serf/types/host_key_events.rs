@@ -50,4 +50,11 @@ pub enum Event {
         /// The primary key at the time of the request.
         replaces: Fingerprint,
     },
+    /// An operator has removed a host with `force-leave`. The event repeats with each gossiped copy of that intent.
+    Removed {
+        /// The name of the host. It need not be a member.
+        name: String,
+        /// True if the command was given to this node.
+        is_local: bool,
+    },
 }

@@ -10,6 +10,7 @@ use fyrd_keys::{Fingerprint, Key, Keyring, RingError};
 use zeroize::Zeroizing;
 
 use crate::wire::ext::Request;
+use crate::wire::key_reports::WireKeyReport;
 use crate::wire::{KeyResponse, SerfMessage};
 
 /// The name prefix of Serf's internal queries. Users never see these queries.
@@ -188,6 +189,63 @@ pub struct KeyReport {
     pub keys: BTreeMap<KeyText, usize>,
     /// For each key, the number of members that have it as their primary. Only a listing fills this.
     pub primary_keys: BTreeMap<KeyText, usize>,
+    /// The further details in the answer of each member, by member name.
+    pub answers: BTreeMap<String, KeyAnswer>,
+}
+
+/// The details of one member's answer to a key operation.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct KeyAnswer {
+    /// True if the member has refused.
+    pub is_refusal: bool,
+    /// The member's primary key. Only a listing has it.
+    pub primary: Option<Fingerprint>,
+    /// What a restart does to the member's keys, if it has said so.
+    pub storage: Option<Storage>,
+    /// The hosts that the member has seen alive under its primary key, and that are gone.
+    pub absent: AbsentHolders,
+}
+
+/// Whether a member's keyring survives a restart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Storage {
+    /// It does.
+    #[default]
+    Durable = 1,
+    /// It does not, because of the member's configuration. A key change warns about that.
+    Volatile = 2,
+    /// The member's disk fails or is full. That blocks a key change.
+    Failing = 3,
+}
+
+/// The [key holders](crate::serf::memory::KeyHolder) that a new primary key would lock out.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct AbsentHolders {
+    /// Their number.
+    pub count: usize,
+    /// The names of some or all, each with the Lamport time of the host's last intent.
+    pub named: Vec<(String, u64)>,
+}
+
+impl KeyAnswer {
+    fn decode(response: &KeyResponse<'_>, payload: &[u8]) -> KeyAnswer {
+        let report = WireKeyReport::of(payload);
+        let holders = report.holders.iter();
+        KeyAnswer {
+            is_refusal: !response.result,
+            primary: Key::parse(response.primary_key).ok().map(|key| key.fingerprint()),
+            storage: [Storage::Durable, Storage::Volatile, Storage::Failing]
+                .into_iter()
+                .find(|storage| *storage as u8 == report.storage),
+            absent: AbsentHolders {
+                count: usize::try_from(report.absent_count).unwrap_or(usize::MAX),
+                named: holders
+                    .map(|holder| (holder.name.to_owned(), holder.ltime))
+                    .collect(),
+            },
+        }
+    }
 }
 
 impl KeyReport {
@@ -198,10 +256,13 @@ impl KeyReport {
             self.errors += 1;
             let message = "Invalid key query response type".to_owned();
             self.messages.insert(from.to_owned(), message);
+            self.answers.entry(from.to_owned()).or_default().is_refusal = true;
             return self.responses >= self.nodes;
         };
 
         self.errors += usize::from(!response.result);
+        self.answers
+            .insert(from.to_owned(), KeyAnswer::decode(&response, payload));
         if !response.message.is_empty() || !response.result {
             self.messages.insert(from.to_owned(), response.message.to_owned());
         }
@@ -262,15 +323,24 @@ pub fn apply(ring: Option<&mut Keyring>, op: KeyOp, key: &KeyBytes) -> KeyringRe
         .map_err(|error| error.to_string())
 }
 
-/// Encodes the answer to a key query. The buffer never grows, because that would leave a copy of the keys in memory.
+/// Encodes the answer to a key query.
 pub(crate) fn encode_response(response: KeyResponse<'_>) -> Zeroizing<Vec<u8>> {
+    encode_response_with_report(response, WireKeyReport::default())
+}
+
+/// The buffer never grows, because that would leave a copy of the keys in memory.
+pub(crate) fn encode_response_with_report(
+    response: KeyResponse<'_>,
+    report: WireKeyReport<'_>,
+) -> Zeroizing<Vec<u8>> {
     let texts = response
         .keys
         .iter()
         .chain([&response.primary_key, &response.message]);
-    let room = 64 + texts.map(|text| text.len() + 5).sum::<usize>();
+    let room = 64 + report.size_limit() + texts.map(|text| text.len() + 5).sum::<usize>();
     let mut bytes = Zeroizing::new(Vec::with_capacity(room));
     SerfMessage::KeyResponse(response).encode(&mut bytes);
+    report.add_to(&mut bytes);
     bytes
 }
 

@@ -9,10 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{MemberStatus, QueryKey};
+use fyrd_keys::Fingerprint;
+
+use super::{EventId, MemberStatus, QueryKey};
 use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::Founded;
+use crate::wire::previous::event_hash;
 
 /// The state with which a node starts. A new node has the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +33,10 @@ pub struct PersistedState {
     pub early_events: Vec<EarlyEvent>,
     /// When the node joined, and which cluster. `None` for a new node, and in a snapshot of Serf or Fyrd 0.2.0.
     pub install: Option<InstallRecord>,
+    /// The hosts that are gone, with the key that each has used, in any order.
+    pub key_holders: Vec<KeyHolder>,
+    /// The changes of the keyring. `None` without a key, and in a snapshot of Serf or Fyrd 0.2.0.
+    pub key_history: Option<KeyHistory>,
 }
 
 impl PersistedState {
@@ -63,6 +70,8 @@ impl PersistedState {
             .into_iter()
             .map(Record::ForgetMember)
             .collect();
+        let holders = self.key_holders.drain(..);
+        records.extend(holders.map(|holder| Record::ForgetKeyHolder(holder.name)));
         for event in &mut self.events {
             event.role = EventRole::Withheld;
             records.push(Record::Event(event.clone()));
@@ -74,6 +83,23 @@ impl PersistedState {
         );
         records.extend(self.install.map(Record::Install));
         records
+    }
+
+    /// Like [`PersistedState::begin_new_install`], but keeps the members. The node rejoins them, and handles no event from
+    /// before that. `now` is the time since the Unix epoch.
+    #[doc(hidden)]
+    pub fn skip_missed_events(&mut self, now: Time) {
+        // Without a record, the members would make this the snapshot of an old version, which catches up.
+        self.install.get_or_insert(InstallRecord {
+            time: u64::try_from(now.since(Time::ZERO).as_millis()).unwrap_or(u64::MAX),
+            recorded_at: now,
+            ..InstallRecord::default()
+        });
+        let members = std::mem::take(&mut self.members);
+        let key_holders = std::mem::take(&mut self.key_holders);
+        self.begin_new_install();
+        self.members = members;
+        self.key_holders = key_holders;
     }
 }
 
@@ -176,6 +202,45 @@ pub struct MemberRecord {
     pub listed_since: Option<Time>,
 }
 
+/// A host that has failed or left, and may return with a key (docs/internals/keyring.md#key-holders).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyHolder {
+    /// The host's name.
+    pub name: Arc<str>,
+    /// This node's primary key at the time when it last saw the host alive.
+    pub key: Fingerprint,
+    /// The Lamport time of the host's last intent, or of its removal.
+    pub ltime: u64,
+    /// The time at which the host failed or left.
+    pub since: Time,
+    /// True if the host has announced no install ID. Fyrd announces one if it has a snapshot.
+    pub may_run_serf: bool,
+    /// True if an operator has removed the host, so that no report of a peer counts against a key change.
+    pub is_removed: bool,
+}
+
+/// What a node remembers about its keyring, without any secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyHistory {
+    /// The primary key, which the stored live members use too.
+    pub primary: Fingerprint,
+    /// The key of the holders that were dropped because there were too many.
+    pub overflowed: Option<Fingerprint>,
+    /// The last installation or removal of each key, the oldest first.
+    pub marks: Vec<KeyMark>,
+}
+
+/// The installation or removal of a key by a key query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyMark {
+    /// The key.
+    pub key: Fingerprint,
+    /// The Lamport time of the query.
+    pub ltime: u64,
+    /// True for a removal.
+    pub is_removed: bool,
+}
+
 /// A user event that was handled, or that this node has decided to ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenEvent {
@@ -191,11 +256,26 @@ pub struct SeenEvent {
     pub stamp: u64,
     /// The sender's name; `None` if the stamp is a guess.
     pub sender: Option<Arc<str>>,
+    /// The ID of an event that has waited for its sender's join. Other events have none, because theirs follows from their fields.
+    pub early_id: EventId,
     /// What the node still has to do with the event.
     pub role: EventRole,
 }
 
 impl SeenEvent {
+    pub(crate) fn id(&self) -> EventId {
+        self.id_with_hash(event_hash(self.ltime, &self.name, &self.payload))
+    }
+
+    /// Like [`SeenEvent::id`], for a caller that has the event's hash.
+    pub(crate) fn id_with_hash(&self, hash: u32) -> EventId {
+        match &self.sender {
+            _ if self.early_id != EventId::default() => self.early_id,
+            Some(sender) => EventId::of(sender, self.stamp, hash),
+            None => EventId(hash),
+        }
+    }
+
     pub(crate) fn is_own(&self) -> bool {
         matches!(self.role, EventRole::Sent | EventRole::SentUnhandled)
     }
@@ -233,6 +313,8 @@ pub enum EventRole {
 pub struct EarlyEvent {
     /// The event's position among those that wait. Lower numbers are sent first.
     pub number: u64,
+    /// The ID that the event got when it was accepted; 0 in the snapshot of an older release.
+    pub id: EventId,
     /// The event's name.
     pub name: String,
     /// The event's payload.
@@ -267,6 +349,12 @@ pub enum Record {
     ForgetEarlyEvent(u64),
     /// The present state of the install. It precedes each new commit.
     Install(InstallRecord),
+    /// This host has failed, has left, or was removed.
+    KeyHolder(KeyHolder),
+    /// The host with this name has returned, or no longer matters to key changes.
+    ForgetKeyHolder(Arc<str>),
+    /// The keyring has changed.
+    KeyHistory(KeyHistory),
 }
 
 /// Ends an atomic batch of records. The store must write all of them or none, so that no stored record is
@@ -282,6 +370,9 @@ pub struct Commit {
     /// True if the store must flush at once, because outgoing messages wait for this commit and the earlier
     /// ones.
     pub hurry: bool,
+    /// True if the commit has only received queries. Unless a handler or subscriber gets one of them, the store may keep
+    /// it in memory until its next write.
+    pub is_optional: bool,
 }
 
 /// An in-memory store that builds a [`PersistedState`] from records. A store on disk must give the same result.
@@ -293,6 +384,8 @@ pub struct InMemoryStore {
     queries: BTreeSet<QueryKey>,
     early_events: BTreeMap<u64, EarlyEvent>,
     install: Option<InstallRecord>,
+    key_holders: BTreeMap<Arc<str>, KeyHolder>,
+    key_history: Option<KeyHistory>,
 }
 
 impl InMemoryStore {
@@ -325,6 +418,13 @@ impl InMemoryStore {
                 self.early_events.remove(&number);
             }
             Record::Install(install) => self.install = Some(install),
+            Record::KeyHolder(holder) => {
+                self.key_holders.insert(Arc::clone(&holder.name), holder);
+            }
+            Record::ForgetKeyHolder(name) => {
+                self.key_holders.remove(&name);
+            }
+            Record::KeyHistory(history) => self.key_history = Some(history),
         }
     }
 
@@ -337,6 +437,8 @@ impl InMemoryStore {
             queries: self.queries.iter().copied().collect(),
             early_events: self.early_events.values().cloned().collect(),
             install: self.install,
+            key_holders: self.key_holders.values().cloned().collect(),
+            key_history: self.key_history.clone(),
         }
     }
 }

@@ -2,6 +2,7 @@
 //! keyring operations, and the state that survives a restart.
 
 mod effect;
+mod event_id;
 pub(super) mod host_key_events;
 pub mod keyring;
 pub mod memory;
@@ -9,6 +10,7 @@ mod no_answer;
 
 pub use effect::{CommandId, Effect, KeyringId};
 pub use effect::{Outgoing, Packet};
+pub use event_id::EventId;
 pub use no_answer::{NoAnswer, QueryStatus};
 
 use std::collections::BTreeMap;
@@ -156,6 +158,8 @@ pub enum Event {
 /// When a user event was sent, and by whom.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
+    /// The event's ID, which is the same on all hosts.
+    pub id: EventId,
     /// The cluster time, in milliseconds, at which the sender accepted the event. A later event has a higher
     /// stamp. It is not a time of day.
     pub stamp: u64,

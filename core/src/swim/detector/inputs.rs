@@ -129,12 +129,12 @@ impl Detector {
         needs_full_list: bool,
     ) {
         let members = &self.liveness.view.members;
-        let accepts_ranges = ranges::are_enabled(cx) && !needs_full_list && !cx.delegate.needs_full_state();
+        let accepts_ranges = ranges::can_answer(cx, needs_full_list);
 
         match message {
             StreamMessage::PushPull(remote) => {
                 let request = Ranges::of(remote.user_state);
-                let requests = self.joins.requests(None);
+                let requests = self.joins.requests(cx, None);
                 if !request.is_last {
                     cx.delegate.prepare_reply(cx.now, remote.user_state, requests);
                     let plain = accepts_ranges.then(|| ranges::answer(cx, members, remote, &request));
@@ -182,14 +182,14 @@ impl Detector {
                 };
                 self.handle_stream_ping_result(cx, seq_no, answer, accepts_ranges);
             }
-            Exchange::Offer(peer) if result.is_err() => {
+            Exchange::DigestPing(peer) if result.is_err() => {
                 self.handle_exchange(cx, Exchange::PushPull(peer), result)
             }
-            Exchange::Offer(peer) if ranges::are_accepted(&result) => {
+            Exchange::DigestPing(peer) if ranges::are_accepted(&result) => {
                 let to = peer.socket();
                 ranges::request(cx, self.members(), Exchange::PushPull(peer), to);
             }
-            Exchange::Offer(peer) => full_list::start(cx, self.members(), &peer),
+            Exchange::DigestPing(peer) => full_list::start(cx, self.members(), &peer),
             Exchange::FollowUp => {
                 if let Err(reason) = result {
                     debug!(target: "memberlist", "Failed to send the last part of a push/pull: {reason}");
@@ -197,7 +197,7 @@ impl Detector {
             }
             Exchange::PushPull(peer) => {
                 let list = push_pull::peer_state_in(result);
-                let requests = self.joins.requests(None);
+                let requests = self.joins.requests(cx, None);
                 match list.and_then(|list| push_pull::merge_reply(cx, &mut self.liveness, list, requests)) {
                     Ok(()) => {
                         cx.peer_errors.repeats.over(PeerError::PushPull, &peer.name);
@@ -229,7 +229,7 @@ impl Detector {
                 }
             }
             // The caller has already unwrapped these to their inner exchange.
-            Exchange::Ranges(_) => {}
+            Exchange::Ranges(_) | Exchange::PreviewOrJoin(_) => {}
             // The path layer handles these.
             Exchange::Preview(..)
             | Exchange::Survey(_)
@@ -250,7 +250,8 @@ impl Detector {
     ) -> Result<(), Failure> {
         let is_partial =
             self.joins.began_alone(id) && push_pull::peer_lacks_many_members(cx, self.members(), list);
-        push_pull::merge_reply(cx, &mut self.liveness, list, self.joins.requests(Some((id, to))))?;
+        let requests = self.joins.requests(cx, Some((id, to)));
+        push_pull::merge_reply(cx, &mut self.liveness, list, requests)?;
         if !push_pull::lists_this_node(cx, list) {
             cx.delegate.came_back();
         }

@@ -4,10 +4,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::addr::RawAddr;
 use crate::swim::members::{Facts, Members, Record};
 use crate::swim::pending::Exchange;
 use crate::swim::{Context, encoded};
-use crate::wire::message::{PushNodeState, PushPull, RefusedNodes};
+use crate::wire::message::{PushNodeState, PushPull};
 
 /// Starts a push/pull with the full list, without asking whether the peer accepts range digests.
 pub fn start(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
@@ -28,7 +29,7 @@ pub fn encode_list(members: &Members, join: bool, user_state: &[u8]) -> Vec<u8> 
         join,
         nodes: listed(members).map(wire_node).collect(),
         user_state,
-        refused: RefusedNodes::default(),
+        ..PushPull::default()
     };
     encoded(|out| message.encode(out))
 }
@@ -49,6 +50,10 @@ pub fn wire_node(record: &Record) -> PushNodeState<'_> {
         state: record.state.code(),
         vsn: &record.facts.vsn,
     }
+}
+
+pub fn address_of(node: &PushNodeState<'_>) -> Option<SocketAddr> {
+    Some(RawAddr::from_bytes(node.addr)?.socket(node.port))
 }
 
 /// Makes up the facts for a peer of which only the address is known. The address serves as its name.

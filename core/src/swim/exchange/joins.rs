@@ -12,13 +12,12 @@ use std::time::Duration;
 
 use tracing::{debug, warn};
 
-use crate::addr::RawAddr;
 use crate::bounds::MAX_PARALLEL_JOINS;
 use crate::envelope::Mismatch;
 use crate::swim::delegate::{Contact, JoinId, JoinRequests};
 use crate::swim::exchange::downloads::{Downloads, ReadyTarget};
-use crate::swim::exchange::full_list::encode_state;
-use crate::swim::exchange::ranges;
+use crate::swim::exchange::full_list::{address_of, encode_state};
+use crate::swim::exchange::{offers, ranges};
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::{Members, State};
 use crate::swim::pending::{Exchange, Purpose, StreamPingResult};
@@ -33,7 +32,7 @@ pub enum JoinMode {
     /// Joins exchange states with their targets.
     #[default]
     Open,
-    /// Joins preview a target: they read its member list, and then wait.
+    /// Joins preview a target: they read its member list and then wait, unless it accepts their offer.
     ReadOnly,
     /// Joins contact no target, and wait.
     Closed,
@@ -41,6 +40,10 @@ pub enum JoinMode {
 
 /// If a target has not sent its member list after this time, the next target is asked as well.
 const PREVIEW_STAGGER: Duration = Duration::from_millis(250);
+
+/// An unanswered offer counts as a request for `tcp_timeout` divided by this number. The reply to an accepted offer is
+/// short, so a peer that takes longer is probably frozen, and a new node would run the events since then.
+const OFFER_LIFETIME_DIVISOR: u32 = 10;
 
 /// The minimum time that a join waits for a port. Where UDP is blocked, opening the tunnel to a gateway alone
 /// takes two seconds.
@@ -58,11 +61,15 @@ struct Join {
     running: usize,
     /// True if this node had no other member when the join began.
     began_alone: bool,
-    /// For each target that has acked a ping, whether it accepts range digests. This saves a second ping after
-    /// its preview.
-    accepts_ranges: BTreeMap<SocketAddr, bool>,
     contacted: usize,
     errors: Vec<(SocketAddr, Failure)>,
+}
+
+/// A request after which its target may list this node.
+#[derive(Clone, Copy, Debug)]
+struct WrittenRequest {
+    at: Time,
+    is_offer: bool,
 }
 
 /// Runs the joins of this node, and counts the targets that were reached.
@@ -73,8 +80,8 @@ pub struct Joins {
     /// The number of previews that may run at a time. A timer raises it; it is 0 while that timer is not set.
     max_previews: usize,
     downloads: Downloads,
-    /// When each push/pull that is under way was sent. Previews do not count, because they announce nothing.
-    requested_at: BTreeMap<(JoinId, SocketAddr), Time>,
+    /// The requests that are under way, if they announce or offer this node.
+    requests: BTreeMap<(JoinId, SocketAddr), WrittenRequest>,
     /// The last node that could not be joined because its encryption differs.
     pub mismatch: Option<(SocketAddr, Mismatch)>,
 }
@@ -96,7 +103,6 @@ impl Joins {
             waiting: targets.into(),
             running: 0,
             began_alone: !members.has_others(),
-            accepts_ranges: BTreeMap::new(),
             contacted: 0,
             errors: Vec::new(),
         };
@@ -152,8 +158,38 @@ impl Joins {
         self.release(cx, members, JoinMode::ReadOnly);
     }
 
-    /// Records that a target's member list was read. The target is queued again, for the real push/pull.
-    pub fn end_preview(&mut self, id: JoinId, addr: SocketAddr) {
+    /// Records that a request which announces or offers this node has been written to its stream.
+    pub fn note_request(&mut self, id: JoinId, to: SocketAddr, at: Time, is_offer: bool) {
+        self.requests.insert((id, to), WrittenRequest { at, is_offer });
+    }
+
+    /// Handles the end of a preview. Returns the target's member list if it is from the expected node. A target
+    /// whose reply leaves its name in doubt gets a ping to that name.
+    pub fn end_preview<'a>(
+        &mut self,
+        cx: &mut Context<'_>,
+        members: &Members,
+        (id, target): (JoinId, Contact),
+        list: Result<&'a PushPull<'a>, Failure>,
+    ) -> Option<&'a PushPull<'a>> {
+        let to = target.addr;
+        self.requests.remove(&(id, to));
+        match (list, target.name) {
+            (Ok(list), Some(name)) if !alive_at(list, to).any(|listed| *listed == *name) => {
+                ping_by_name(cx, id, to, &name);
+            }
+            (Err(failure), Some(name)) if is_hang_up(&failure) => ping_by_name(cx, id, to, &name),
+            (Err(failure), _) => self.end_target(cx, members, id, to, Err(failure)),
+            (Ok(list), _) => {
+                self.requeue(id, to);
+                return Some(list);
+            }
+        }
+        None
+    }
+
+    /// Queues a target again whose name needs no further check.
+    fn requeue(&mut self, id: JoinId, addr: SocketAddr) {
         if let Some(join) = self.open.get_mut(&id) {
             join.running -= 1;
             join.waiting.push_front(Contact { addr, name: None });
@@ -187,34 +223,28 @@ impl Joins {
                 .min(MAX_PARALLEL_JOINS),
             JoinMode::Closed => 0,
         };
-        let mut ready = Vec::new();
         while join.running < limit
-            && let Some(Contact { addr: to, name }) = join.waiting.pop_front()
+            && let Some(target) = join.waiting.pop_front()
         {
             join.running += 1;
-            let timeout = cx.config.profile.tcp_timeout;
-            if let Some(name) = name {
-                let seq_no = cx.pending_requests.open(Purpose::Join(id, to, name.clone()));
-                cx.ping_over_stream(to, &name, seq_no, timeout);
+            let to = target.addr;
+            if self.mode == JoinMode::ReadOnly {
+                offers::send_preview(cx, members, id, target);
+            } else if let Some(name) = target.name {
+                ping_by_name(cx, id, to, &name);
             } else if !ranges::are_worthwhile(cx, members) {
-                if self.mode == JoinMode::Open {
-                    self.requested_at.insert((id, to), cx.now);
-                }
-                dial(cx, members, id, to, self.mode);
-            } else if self.mode == JoinMode::Open && ranges::is_new_and_alone(cx, members) {
+                send_full_list(cx, members, id, to);
+            } else if ranges::is_new_and_alone(cx, members) {
                 // This node skips all events that a target has when the request arrives. During a ping to a
                 // distant target, a near one would already list this node, and scripts would send it events.
-                self.requested_at.insert((id, to), cx.now);
                 ranges::request(cx, members, Exchange::Join(id, to), to);
-            } else if let Some(&accepts_ranges) = join.accepts_ranges.get(&to) {
-                ready.push((to, accepts_ranges));
             } else {
                 let seq_no = cx.pending_requests.open(Purpose::Join(id, to, Arc::default()));
                 cx.dial(
                     Exchange::Ping(seq_no),
                     to,
                     ranges::anonymous_ping(seq_no),
-                    timeout,
+                    cx.config.profile.tcp_timeout,
                 );
             }
         }
@@ -224,9 +254,6 @@ impl Joins {
             && let Some(join) = self.open.remove(&id)
         {
             cx.delegate.join_ended(cx.now, id, join.contacted, join.errors);
-        }
-        for (to, accepts_ranges) in ready {
-            self.queue_push_pull(cx, members, (id, to), accepts_ranges);
         }
     }
 
@@ -244,9 +271,6 @@ impl Joins {
         let failure = match answer {
             StreamPingResult::Failed(failure) if name.is_empty() => failure,
             StreamPingResult::Ack => {
-                if let Some(join) = self.open.get_mut(&id) {
-                    join.accepts_ranges.insert(to, accepts_ranges);
-                }
                 self.queue_push_pull(cx, members, (id, to), accepts_ranges);
                 return;
             }
@@ -286,17 +310,14 @@ impl Joins {
     ) {
         let sought = cx.delegate.sought();
         let nodes = list.iter().flat_map(|list| &list.nodes);
-        let live = nodes.clone().filter(|node| node.state < State::Dead.code());
+        let live = nodes.filter(|node| node.state < State::Dead.code());
         let is_lone_seed = live.count() == 1 && cx.delegate.is_encrypted_seed(to);
 
-        let mut at_target = nodes.filter(|node| {
-            let addr = RawAddr::from_bytes(node.addr).map(|addr| addr.socket(node.port));
-            node.state == State::Alive.code() && addr == Some(to)
-        });
+        let mut at_target = list.iter().flat_map(|list| alive_at(list, to));
         // Another join may have added the member to the list in the meantime.
         let is_known =
             |name: &str| sought.iter().any(|facts| *facts.name == *name) || members.by_name(name).is_some();
-        if at_target.any(|node| !cx.is_me(node.name) && (is_lone_seed || is_known(node.name))) {
+        if at_target.any(|name| !cx.is_me(name) && (is_lone_seed || is_known(name))) {
             self.queue_push_pull(cx, members, (id, to), false);
             return;
         }
@@ -333,14 +354,15 @@ impl Joins {
     fn start_due_push_pulls(&mut self, cx: &mut Context<'_>, members: &Members) {
         let is_preview = self.mode != JoinMode::Open;
         for target in self.downloads.take_due(cx, members, is_preview) {
-            if !is_preview {
-                self.requested_at.insert((target.join, target.addr), cx.now);
-            }
-            if target.accepts_ranges && ranges::are_worthwhile(cx, members) {
-                let exchange = exchange_for(target.join, target.addr, self.mode);
-                ranges::request(cx, members, exchange, target.addr);
+            let id = target.join;
+            let addr = target.addr;
+            if is_preview {
+                self.requeue(id, addr);
+                self.advance(cx, members, id);
+            } else if target.accepts_ranges && ranges::are_worthwhile(cx, members) {
+                ranges::request(cx, members, Exchange::Join(id, addr), addr);
             } else {
-                dial(cx, members, target.join, target.addr, self.mode);
+                send_full_list(cx, members, id, addr);
             }
         }
     }
@@ -367,21 +389,24 @@ impl Joins {
                 Err(reason) => join.errors.push((to, reason)),
             }
         }
-        self.requested_at.remove(&(id, to));
+        self.requests.remove(&(id, to));
         self.downloads.end(id, to);
         self.start_due_push_pulls(cx, members);
         self.advance(cx, members, id);
     }
 
     /// The push/pulls that are under way. `answered` is the one whose reply has just arrived, if any.
-    pub fn requests(&self, answered: Option<(JoinId, SocketAddr)>) -> JoinRequests {
+    pub fn requests(&self, cx: &Context<'_>, answered: Option<(JoinId, SocketAddr)>) -> JoinRequests {
+        let offer_lifetime = cx.config.profile.tcp_timeout / OFFER_LIFETIME_DIVISOR;
         let others = self
-            .requested_at
+            .requests
             .iter()
             .filter(|(target, _)| Some(**target) != answered);
+        let others =
+            others.filter(|(_, request)| !request.is_offer || cx.now.since(request.at) <= offer_lifetime);
         JoinRequests {
-            answered: answered.and_then(|target| self.requested_at.get(&target).copied()),
-            oldest_unanswered: others.map(|(_, at)| *at).min(),
+            answered: answered.and_then(|target| Some(self.requests.get(&target)?.at)),
+            oldest_unanswered: others.map(|(_, request)| request.at).min(),
         }
     }
 
@@ -394,26 +419,22 @@ impl Joins {
     }
 }
 
-/// Starts the push/pull with a target of a join. Unless `mode` is `Open`, it is a preview, whose request
-/// names no member, not even this node.
-fn dial(cx: &mut Context<'_>, members: &Members, id: JoinId, to: SocketAddr, mode: JoinMode) {
-    let plain = match mode {
-        JoinMode::Open => encode_state(cx, members, true, false),
-        JoinMode::ReadOnly | JoinMode::Closed => empty_state(),
-    };
-    cx.dial(
-        exchange_for(id, to, mode),
-        to,
-        plain,
-        cx.config.profile.tcp_timeout,
-    );
+fn send_full_list(cx: &mut Context<'_>, members: &Members, id: JoinId, to: SocketAddr) {
+    let plain = encode_state(cx, members, true, false);
+    cx.dial(Exchange::Join(id, to), to, plain, cx.config.profile.tcp_timeout);
 }
 
-fn exchange_for(id: JoinId, to: SocketAddr, mode: JoinMode) -> Exchange {
-    match mode {
-        JoinMode::Open => Exchange::Join(id, to),
-        JoinMode::ReadOnly | JoinMode::Closed => Exchange::Preview(id, to),
-    }
+/// Starts a TCP ping that only the node with this name acks.
+fn ping_by_name(cx: &mut Context<'_>, id: JoinId, to: SocketAddr, name: &Arc<str>) {
+    let seq_no = cx.pending_requests.open(Purpose::Join(id, to, Arc::clone(name)));
+    cx.ping_over_stream(to, name, seq_no, cx.config.profile.tcp_timeout);
+}
+
+/// The names that a list has as alive at this address.
+fn alive_at<'a>(list: &'a PushPull<'a>, addr: SocketAddr) -> impl Iterator<Item = &'a str> {
+    let nodes = list.nodes.iter();
+    let here = nodes.filter(move |node| node.state == State::Alive.code() && address_of(node) == Some(addr));
+    here.map(|node| node.name)
 }
 
 /// Encodes a push/pull request that names no member. The peer answers with its own list, and learns nothing.

@@ -9,6 +9,7 @@ use tracing::{error, warn};
 
 use super::full_list::{encode_list, encode_state};
 use super::ranges::{self, LARGE_EVENT_RING_BYTES, MIN_MEMBERS_FOR_RANGES};
+use crate::escape::escaped;
 use crate::names::IdSet;
 use crate::swim::delegate::JoinRequests;
 use crate::swim::failure::{Cause, Failure};
@@ -263,7 +264,7 @@ fn note_refused_nodes(cx: &mut Context<'_>, nodes: &RefusedNodes<'_>) {
         let name = if name.is_empty() {
             String::new()
         } else {
-            format!(" '{}'", name.escape_debug())
+            format!(" '{}'", escaped(name))
         };
         let others = match nodes.count.saturating_sub(1) {
             0 => String::new(),

@@ -2,7 +2,7 @@
 //! (docs/internals/membership.md#range-digests).
 //!
 //! 1. The ack of a stream ping shows whether the peer accepts digests. Any other peer gets the full list.
-//!    A new node skips this step in its first join.
+//!    Previews, their offers and a new node's first join skip this step.
 //! 2. The request has this node's own entry, and the digests of the list that it expects the peer to have.
 //! 3. The reply has the ranges that differ. This node fills in the others from the expected list, so the merge and the
 //!    address checks see the peer's full list.
@@ -29,6 +29,9 @@ pub(super) const MIN_MEMBERS_FOR_RANGES: usize = 12;
 /// With more bytes of user events than this, range digests pay off in a cluster of any size, and so does a
 /// separate reply for previews.
 pub(super) const LARGE_EVENT_RING_BYTES: usize = 32 << 10;
+
+/// A new node gets the events of the last `tcp_timeout` divided by this number.
+const RECENT_EVENTS_DIVISOR: u32 = 6;
 
 /// Once the member ranges in a message reach this size, further ones are deferred to the next request.
 const RANGE_BYTES_MAX: usize = 4 << 20;
@@ -65,6 +68,11 @@ fn contents_of<'a>(nodes: impl Iterator<Item = &'a Record>, state: &'a [u8]) -> 
 /// Returns true if the profile allows range digests. One that behaves as Serf always exchanges full lists.
 pub fn are_enabled(cx: &Context<'_>) -> bool {
     !cx.config.profile.behaves_as_serf()
+}
+
+/// Returns true if this node answers range digests in kind. `needs_full_list` is true if its address test reads a peer's list.
+pub fn can_answer(cx: &Context<'_>, needs_full_list: bool) -> bool {
+    are_enabled(cx) && !needs_full_list && !cx.delegate.needs_full_state()
 }
 
 /// Returns true if there are enough members or events for digests to save anything.
@@ -114,7 +122,43 @@ pub fn request(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: 
 }
 
 fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: SocketAddr, round: u32) {
-    let is_read_only = matches!(exchange, Exchange::Preview(..));
+    let role = match exchange {
+        Exchange::PushPull(_) => Role::Sync,
+        _ => Role::Join,
+    };
+    let (request, plain) = prepare(cx, members, role, to, encode_message);
+    let exchange = Exchange::Ranges(Box::new((exchange, Request { round, ..request })));
+    cx.dial(exchange, to, plain, cx.config.profile.tcp_timeout);
+}
+
+/// The request of a join, and its encoded message.
+pub(super) fn prepare_join(cx: &Context<'_>, members: &Members, to: SocketAddr) -> (Request, Vec<u8>) {
+    prepare(cx, members, Role::Join, to, encode_message)
+}
+
+/// The request of a preview, and the user state of its message, which lists no node.
+pub(super) fn prepare_preview(cx: &Context<'_>, members: &Members, to: SocketAddr) -> (Request, Vec<u8>) {
+    prepare(cx, members, Role::Preview, to, |message| {
+        message.user_state.to_vec()
+    })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Preview,
+    Join,
+    Sync,
+}
+
+/// Builds a request, and passes its message to `encode`.
+fn prepare(
+    cx: &Context<'_>,
+    members: &Members,
+    role: Role,
+    to: SocketAddr,
+    encode: fn(&PushPull<'_>) -> Vec<u8>,
+) -> (Request, Vec<u8>) {
+    let is_read_only = role == Role::Preview;
     let me = Subject::member(&cx.config.facts.name);
     // A preview reads only the members, and a new node would download the events only to skip them.
     let event_filter = if is_read_only || is_new_and_alone(cx, members) {
@@ -148,7 +192,7 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
         is_read_only,
         ..Ranges::default()
     };
-    let plain = encode(contents, !matches!(exchange, Exchange::PushPull(_)), ranges);
+    let plain = encode(&contents.into_message(role == Role::Join, ranges, &mut Vec::new()));
 
     let request = Request {
         to,
@@ -156,10 +200,27 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
         layout,
         event_filter,
         announced: (!is_read_only).then_some(announced),
-        round,
+        round: 1,
     };
-    let exchange = Exchange::Ranges(Box::new((exchange, request)));
-    cx.dial(exchange, to, plain, cx.config.profile.tcp_timeout);
+    (request, plain)
+}
+
+/// An upper bound for the bytes of user events that [`answer`] would send. `None` if the request has no valid digests.
+pub(super) fn event_bytes_in_answer(cx: &Context<'_>, remote: &PushPull<'_>) -> Option<usize> {
+    let request = Ranges::of(remote.user_state);
+    let layout = Layout::of(&request)?;
+    let state = cx
+        .delegate
+        .local_state(cx.delegate.wants_older_events(remote.user_state));
+    let mut contents = contents_of(std::iter::empty(), &state);
+    contents.filter_events(events_to_send(cx, &request));
+
+    let summaries = contents.summaries(layout);
+    let pairs = summaries.iter().zip(request.digests.chunks(DIGEST_LEN));
+    let differing = pairs
+        .take(layout.event_ranges())
+        .filter(|(own, theirs)| own.digest() != **theirs);
+    Some(differing.map(|(own, _)| own.size).sum())
 }
 
 /// Encodes the reply to a request with range digests. `None` if the peer must get the full list instead,
@@ -179,7 +240,7 @@ pub fn answer(
         .delegate
         .local_state(cx.delegate.wants_older_events(remote.user_state));
     let mut contents = contents_of(listed(members), &state);
-    contents.filter_events(request.event_filter());
+    contents.filter_events(events_to_send(cx, request));
 
     let summaries = contents.summaries(layout);
     let pairs = summaries.iter().zip(request.digests.chunks(DIGEST_LEN));
@@ -202,6 +263,20 @@ pub fn answer(
     Some(encode(contents, remote.join, ranges))
 }
 
+/// The events that a request asks for. A new node asks for none, but handles those that are sent during its join. It gets
+/// the recent ones, because it would otherwise fetch them after newer ones.
+fn events_to_send(cx: &Context<'_>, request: &Ranges<'_>) -> EventFilter {
+    let filter = request.event_filter();
+    if request.is_read_only || filter != EventFilter::NONE {
+        return filter;
+    }
+    let recent = (cx.config.profile.tcp_timeout / RECENT_EVENTS_DIVISOR).as_millis() as u64;
+    EventFilter {
+        since: cx.delegate.cluster_time(cx.now).saturating_sub(recent),
+        ..filter
+    }
+}
+
 /// Defers the remaining member ranges once those to be sent reach [`RANGE_BYTES_MAX`]. It begins at a random
 /// range, so that ranges which never agree cannot starve the others. Events have their own limit.
 fn defer_excess(cx: &mut Context<'_>, layout: Layout, summaries: &[Summary], verdicts: &mut [u8]) {
@@ -217,8 +292,10 @@ fn defer_excess(cx: &mut Context<'_>, layout: Layout, summaries: &[Summary], ver
 }
 
 fn encode(contents: Contents<'_>, join: bool, ranges: Ranges<'_>) -> Vec<u8> {
-    let mut state = Vec::new();
-    let message = contents.into_message(join, ranges, &mut state);
+    encode_message(&contents.into_message(join, ranges, &mut Vec::new()))
+}
+
+fn encode_message(message: &PushPull<'_>) -> Vec<u8> {
     encoded(|out| message.encode(out))
 }
 

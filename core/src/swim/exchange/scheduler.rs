@@ -50,7 +50,12 @@ pub fn sync(cx: &mut Context<'_>, members: &Members, reason: SyncReason, peer: P
         return;
     }
     let plain = ranges::anonymous_ping(cx.pending_requests.next_seq_no());
-    cx.dial(Exchange::Offer(peer), to, plain, cx.config.profile.tcp_timeout);
+    cx.dial(
+        Exchange::DigestPing(peer),
+        to,
+        plain,
+        cx.config.profile.tcp_timeout,
+    );
 }
 
 /// Starts a push/pull with a member whose ack shows that its state differs from this node's.

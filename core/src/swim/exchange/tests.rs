@@ -1,4 +1,5 @@
 mod gaps;
 mod joins;
 mod merges;
+mod offers;
 mod ranges;

@@ -166,6 +166,21 @@ impl HostLag {
         });
         Some(late.max(profile.late_ack_min).min(profile.late_ack_max))
     }
+
+    /// The time after which a probe also pings this member over TCP. That is when its ack is late, but never before a slow
+    /// link can have delivered the ack, or each probe would open a connection.
+    pub fn stream_ping_delay(&self, cx: &Context<'_>, facts: &Facts) -> Option<Duration> {
+        let late = self.late_ack_timeout(cx, facts)?;
+        if late < cx.config.profile.late_ack_max {
+            return Some(late);
+        }
+        // The estimate from coordinates can be too short for minutes.
+        let round_trip = cx
+            .delegate
+            .round_trip(&facts.name)
+            .max(self.round_trips.longest());
+        Some(late.max(round_trip.unwrap_or_default().saturating_mul(5) / 4))
+    }
 }
 
 #[cfg(test)]
@@ -312,6 +327,26 @@ mod tests {
 
         env.shared.config.profile.late_ack_max = Duration::ZERO;
         assert_eq!(late_ack_timeout(&mut env), None, "as with Serf");
+    }
+
+    #[test]
+    fn a_stream_ping_waits_for_the_round_trip_of_a_slow_link_only() {
+        let ms = Duration::from_millis;
+        for row @ (estimate, longest, delay) in
+            [(40, 400, 160), (100, 100, 250), (320, 100, 400), (100, 320, 400)]
+        {
+            let (_, mut env) = start(1);
+            let facts = env.shared.config.facts.clone();
+            env.round_trip = Some(ms(estimate));
+            env.shared.slowness.round_trips.note(ms(longest));
+
+            let cx = env.at(Time::ZERO);
+            assert_eq!(
+                cx.slowness.stream_ping_delay(&cx, &facts),
+                Some(ms(delay)),
+                "{row:?}"
+            );
+        }
     }
 
     #[test]

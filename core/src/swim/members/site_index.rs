@@ -93,7 +93,7 @@ pub fn site_of(tag: &str, facts: &Facts) -> Arc<str> {
     let tags = decode_tags(&facts.meta);
     let is_guest = tags.iter().any(|(name, _)| name == GUEST);
     let site = tags.iter().find(|(name, _)| name == tag && !is_guest);
-    site.map(|(_, site)| Arc::from(&**site)).unwrap_or_default()
+    site.map_or_default(|(_, site)| Arc::from(&**site))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use super::Path;
 use crate::swim::delegate::{JoinId, StreamId};
 use crate::swim::detector::Detector;
+use crate::swim::exchange::joins::JoinMode;
 use crate::swim::exchange::push_pull;
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::failure::Failure;
@@ -178,19 +179,17 @@ impl Path {
         result: Result<Option<&StreamMessage<'_>>, Failure>,
     ) {
         match exchange {
-            Exchange::Preview(id, to) => match push_pull::peer_state_in(result) {
-                Ok(list) => {
-                    detector.liveness.view.members.has_peer_with_many_events |= list.user_state.is_empty();
-                    detector.joins.end_preview(id, to);
+            Exchange::Preview(id, target) => {
+                let to = target.addr;
+                let members = &mut detector.liveness.view.members;
+                let list = push_pull::peer_state_in(result);
+                if let Some(list) = detector.joins.end_preview(cx, members, (id, target), list) {
+                    members.has_peer_with_many_events |= list.user_state.is_empty();
                     self.address_selector
                         .note_member_list(cx, detector, (to, false), list);
                     detector.resume_joins(cx, self.address_selector.join_mode());
                 }
-                Err(failure) => {
-                    let members = &detector.liveness.view.members;
-                    detector.joins.end_target(cx, members, id, to, Err(failure));
-                }
-            },
+            }
             Exchange::Survey(to) => {
                 // The address of a failed member may belong to another cluster by now.
                 let list = push_pull::peer_state_in(result).ok();
@@ -236,10 +235,18 @@ impl Path {
                     _ => None,
                 };
 
+                // After an accepted offer, the next target needs no preview, so it waits for the address test.
+                let is_accepted_offer = is_join && detector.joins.mode() == JoinMode::ReadOnly;
+                if is_accepted_offer {
+                    detector.resume_joins(cx, JoinMode::Closed);
+                }
                 detector.handle_exchange(cx, exchange, result);
                 if let Some((peer, list)) = answer {
                     self.address_selector
                         .note_member_list(cx, detector, (peer, true), list);
+                }
+                if is_accepted_offer {
+                    detector.update_join_mode(cx, self.address_selector.join_mode());
                 }
                 self.apply_member_changes(cx, detector);
                 if is_join {

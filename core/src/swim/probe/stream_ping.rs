@@ -100,8 +100,8 @@ impl Probe {
 
     /// Sets the timer at which the ack of the direct ping counts as late, if the profile has such a time.
     pub(super) fn schedule_stream_ping(&self, cx: &mut Context<'_>) {
-        if let Some(late) = cx.slowness.late_ack_timeout(cx, &self.facts) {
-            let late = cx.now + late + cx.slowness.average_extra_time();
+        if let Some(late) = cx.slowness.stream_ping_delay(cx, &self.facts) {
+            let late = cx.now + late.min(self.timeout) + cx.slowness.average_extra_time();
             cx.timers.set(late, Timer::LateAck(self.seq_no));
         }
     }

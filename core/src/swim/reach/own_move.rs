@@ -27,7 +27,7 @@ use crate::swim::timers::Timer;
 use crate::swim::{Context, encoded};
 use crate::time::Time;
 use crate::wire::META_MAX;
-use crate::wire::message::{Ack, PushNodeState, PushPull, RefusedNodes};
+use crate::wire::message::{Ack, PushNodeState, PushPull};
 
 /// The number of members that get a packet at once, and the pause before the next ones.
 const PACKETS_PER_BATCH: usize = 50;
@@ -323,7 +323,7 @@ fn encode_move(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
         join: false,
         nodes: nodes.collect(),
         user_state: &[],
-        refused: RefusedNodes::default(),
+        ..PushPull::default()
     };
     encoded(|out| message.encode(out))
 }

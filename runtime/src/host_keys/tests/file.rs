@@ -1,5 +1,7 @@
 //! Tests of `known-hosts` under membership changes and manual edits.
 
+use std::assert_matches;
+
 use super::*;
 use crate::logged::LogCounter;
 use fyrd_core::serf::host_keys::Peer;
@@ -53,7 +55,7 @@ impl Host {
 #[tokio::test]
 async fn a_renamed_host_keeps_a_key_that_was_never_used_under_its_old_name() {
     let mut a = Host::start("a").await;
-    let provisioned = HostKey::replace(&a.hosts.keyring).unwrap().id();
+    let provisioned = HostKey::replace(&a.hosts.files.own).unwrap().id();
     a.reopen("renamed");
     assert_eq!(a.hosts.own(), provisioned);
 }
@@ -199,7 +201,7 @@ async fn only_a_leave_marks_a_host_as_left_and_is_saved_once_the_disk_recovers()
     let wakeup = tokio::time::timeout(Duration::ZERO, a.hosts.changed.notified());
     wakeup.await.expect("the background task is woken");
 
-    let directory = a.hosts.keyring.parent().unwrap();
+    let directory = a.hosts.files.known_hosts.parent().unwrap();
     let text = std::fs::read(a.path()).unwrap();
     std::fs::remove_dir_all(directory).unwrap();
     a.hosts.handle_member_event(MemberEventKind::Leave, &members);
@@ -234,8 +236,7 @@ async fn an_invalid_line_is_logged_once_and_reported_until_it_is_corrected() {
 
     for _ in 0..2 {
         let problems = a.hosts.list(None).await.unwrap().problems;
-        assert!(
-            matches!(&problems[..], [text] if text.contains("invalid line 2 ")),
+        assert_matches!(&problems[..], [text] if text.contains("invalid line 2 "),
             "{problems:?}"
         );
     }

@@ -43,7 +43,7 @@ impl Host {
     }
 
     fn has_only_key(&self, number: u8) -> bool {
-        let ring = fyrd_keys::file::load(&self.hosts.keyring).unwrap();
+        let ring = fyrd_keys::file::load(&self.keyring()).unwrap();
         ring.keys().eq([&cluster_key(number)])
     }
 }
@@ -109,6 +109,52 @@ async fn a_token_grant_survives_a_rotation_if_unexpired_or_renewed() {
 }
 
 #[tokio::test]
+async fn a_cancelled_grant_is_not_carried_over_and_spares_the_other_hosts() {
+    let a = Host::start("a").await;
+    a.add("b", key(1), BEFORE_THEFT).await;
+    a.add("c", key(2), BEFORE_THEFT).await;
+    a.rotate(2, &["b", "c"], HOUR).await;
+
+    a.hosts.cancel_grants("b", false).await;
+    let stored = a.stored_list();
+    a.hosts.cancel_grants("b", true).await;
+    assert_eq!(a.stored_list(), stored, "the author has queued the cancellation");
+
+    for next in [3, 4] {
+        assert_eq!(a.fetch_token("b", 1).await, None);
+        assert!(a.fetch_token("c", 1).await.is_some());
+        a.rotate(next, &["b", "c"], HOUR).await;
+    }
+    a.token("b").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_member_that_only_hears_of_a_removal_cancels_the_grant_without_delivering_that() {
+    let (a, b) = start_pair().await;
+    for host in [&a, &b] {
+        host.add("c", key(1), BEFORE_THEFT).await;
+    }
+    a.rotate(2, &["c"], HOUR).await;
+    b.rotate(2, &[], HOUR).await;
+    let grant = &a.stored_list().entries[0];
+    b.edit(|list| delivery::store(list, "a", grant.by, &grant.statement, BEFORE_THEFT))
+        .await;
+    let serial = b.stored_list().serial();
+
+    b.hosts.cancel_grants("c", false).await;
+    assert_eq!(b.fetch_token("c", 1).await, None);
+    assert_eq!(b.stored_list().serial(), serial);
+
+    // "a" has missed the removal, and carries the grant over to the next key.
+    a.rotate(3, &[], HOUR).await;
+    b.rotate(3, &[], HOUR).await;
+    let carried = a.stored_list().entries.pop().unwrap();
+    b.edit(|list| delivery::store(list, "a", carried.by, &carried.statement, BEFORE_THEFT))
+        .await;
+    assert_eq!(b.fetch_token("c", 1).await, None);
+}
+
+#[tokio::test]
 async fn a_token_grant_that_arrives_before_its_cluster_key_is_kept() {
     let (a, b) = start_pair().await;
     for host in [&a, &b] {
@@ -151,7 +197,7 @@ async fn an_expired_grant_is_kept_only_while_rotations_list_its_host() {
 async fn a_token_whose_key_cannot_be_saved_is_an_error() {
     let (a, b) = start_pair().await;
     a.rotate(2, &[], HOUR).await;
-    std::fs::create_dir(&b.hosts.keyring).unwrap();
+    std::fs::create_dir(b.keyring()).unwrap();
     b.install(&a.token("b").await.unwrap()).await.unwrap_err();
 }
 

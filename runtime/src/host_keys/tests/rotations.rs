@@ -1,5 +1,7 @@
 //! Tests of key rotations, with real messages between the hosts.
 
+use std::assert_matches;
+
 use super::super::lead::{ExclusiveOptions, Rotation};
 use super::statements::theft_exclusion;
 use super::*;
@@ -18,7 +20,7 @@ async fn next_pause(rotation: &mut Rotation) -> Progress {
 }
 
 fn saved_keys(host: &Host) -> Vec<Key> {
-    let ring = fyrd_keys::file::load(&host.hosts.keyring).unwrap();
+    let ring = fyrd_keys::file::load(&host.keyring()).unwrap();
     ring.keys().cloned().collect()
 }
 
@@ -65,7 +67,7 @@ async fn a_rotation_after_a_theft_replaces_the_key_and_revokes_stolen_and_new_ho
     let expected = [new_key.key.clone()];
     rotation.command(rotation::Command::Finish).await.unwrap();
     let end = next_pause(&mut rotation).await;
-    assert!(matches!(end, Progress::Done { members: 2, .. }), "{end:?}");
+    assert_matches!(end, Progress::Done { members: 2, .. });
     for host in [&a, &b, &offline] {
         assert_eq!(saved_keys(host), expected, "{}", host.hosts.name);
     }
@@ -74,7 +76,7 @@ async fn a_rotation_after_a_theft_replaces_the_key_and_revokes_stolen_and_new_ho
 #[tokio::test]
 async fn a_host_that_cannot_save_its_keyring_refuses_to_lead_a_rotation_after_a_theft() {
     let a = Host::start("a").await;
-    std::fs::remove_dir_all(a.hosts.keyring.parent().unwrap()).unwrap();
+    std::fs::remove_dir_all(a.keyring().parent().unwrap()).unwrap();
 
     // The check waits only briefly for a busy disk.
     wait_until("the rotation is refused", async || {
@@ -93,7 +95,7 @@ async fn a_repeated_switch_command_does_not_change_the_key_for_recovery_tokens()
         .await
         .unwrap();
 
-    assert!(matches!(next_pause(&mut rotation).await, Progress::Surveyed(_)));
+    assert_matches!(next_pause(&mut rotation).await, Progress::Surveyed(_));
     rotation.new_key().unwrap_err();
 
     for new in [2, 3] {

@@ -29,7 +29,7 @@ async fn the_exchange_starts_without_waiting_for_the_disk() {
 async fn the_exchange_does_not_start_with_an_unreadable_list() {
     let directory = tempfile::tempdir().unwrap();
     let keyring = directory.path().join("keyring");
-    std::fs::create_dir(KnownHosts::path(&keyring)).unwrap();
+    std::fs::create_dir(HostKeyFiles::beside(&keyring).known_hosts).unwrap();
 
     assert!(!exchanges_keys_at_start(&keyring).await);
 }

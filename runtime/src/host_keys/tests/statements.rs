@@ -1,5 +1,7 @@
 //! Tests of how hosts create and deliver confirmations and revocations of host keys.
 
+use std::assert_matches;
+
 use super::*;
 use fyrd_core::serf::host_keys::Input;
 
@@ -344,7 +346,7 @@ async fn a_renewal_by_an_untrusted_key_gets_a_receipt_but_is_not_stored() {
         panic!("there is no receipt");
     };
     let delivered = a.hosts.receive("b".into(), &body).await;
-    assert!(matches!(delivered, Some(Input::Delivered { serial, .. }) if serial == a.stored_list().serial()));
+    assert_matches!(delivered, Some(Input::Delivered { serial, .. }) if serial == a.stored_list().serial());
     assert_eq!(b.stored_list().entries, []);
 }
 

@@ -4,12 +4,15 @@
 //! rebuilt. If both are damaged, their readable entries are merged. A copy to which the system refuses access may be
 //! intact, so the start fails if it may be the only one.
 //!
+//! A power cut during a flush can leave the log one batch ahead, which is no damage. That batch counts only if the log
+//! has all of it.
+//!
 //! See the [module documentation](crate::snapshot) for store, log, batch and image.
 
 use crate::snapshot::error::StorageError;
-use crate::snapshot::image::{Image, UNKNOWN_IDENTITY};
-use crate::snapshot::log::LogState;
-use crate::snapshot::store::is_environment_error;
+use crate::snapshot::format::image::{Image, UNKNOWN_IDENTITY};
+use crate::snapshot::format::log::LogState;
+use crate::snapshot::format::store::is_environment_error;
 
 /// The result of reading the store.
 pub(super) enum StoreState {
@@ -27,7 +30,7 @@ pub(super) enum StoreState {
 pub(super) enum Decision {
     /// Continue with the open store.
     Resume { image: Image, is_log_damaged: bool },
-    /// Write the snapshot's first store.
+    /// Write a new store without a warning: the first one, or one with the batch of an interrupted flush.
     Create { image: Image },
     /// Set the store aside, and write a new one.
     Rebuild {
@@ -56,7 +59,7 @@ pub(super) fn check_store(store: &Image, log: &LogState) -> Result<(), StorageEr
     let is_same_snapshot =
         store.owner.identity == UNKNOWN_IDENTITY || store.owner.identity == log.owner.identity;
     let missing_batches = log.checkpoint.serial.saturating_sub(store.checkpoint.serial);
-    if is_same_snapshot && missing_batches > 0 {
+    if is_same_snapshot && !is_current(store, log) {
         return Err(StorageError::Behind(missing_batches));
     }
     Ok(())
@@ -89,7 +92,8 @@ pub(super) fn decide(store: StoreState, log: LogState, is_imported: bool) -> Dec
             let is_log_empty = log.image.as_ref().is_some_and(|log| log.entries.is_empty());
             let is_first_start = !log.exists || is_log_empty || is_imported;
             let image = best_image(salvaged, log.image).unwrap_or_default();
-            if is_first_start && matches!(reason, StorageError::Empty) {
+            let is_interrupted_flush = matches!(reason, StorageError::Behind(1)) && !log.is_truncated;
+            if is_interrupted_flush || (is_first_start && matches!(reason, StorageError::Empty)) {
                 return Decision::Create { image };
             }
             Decision::Rebuild {
@@ -101,11 +105,20 @@ pub(super) fn decide(store: StoreState, log: LogState, is_imported: bool) -> Dec
     }
 }
 
+/// True if the log has no later batch than the store, except a part of one from an interrupted flush.
+fn is_current(store: &Image, log: &Image) -> bool {
+    match log.checkpoint.serial.saturating_sub(store.checkpoint.serial) {
+        0 => true,
+        1 => !log.is_intact,
+        _ => false,
+    }
+}
+
 /// The most complete state that the two copies give; `None` if neither could be read.
 fn best_image(store: Option<Image>, log: Option<Image>) -> Option<Image> {
     match (store, log) {
         (Some(store), Some(log)) => {
-            if store.is_intact && store.checkpoint.serial >= log.checkpoint.serial {
+            if store.is_intact && is_current(&store, &log) {
                 Some(store)
             } else if log.is_intact {
                 Some(log)
@@ -122,7 +135,7 @@ mod tests {
     use std::io::ErrorKind;
 
     use super::*;
-    use crate::snapshot::codec::MEMBERS_TREE;
+    use crate::snapshot::format::codec::MEMBERS_TREE;
 
     /// The states of the store. A number is that of the last batch.
     #[derive(Clone, Copy, Debug)]
@@ -159,10 +172,13 @@ mod tests {
         (Store::Intact(2), Log::Refused, "resume [store]"),
         (Store::Intact(2), Log::Damaged(2), "resume [store], log damaged"),
         (Store::Intact(2), Log::Unreadable, "resume [store], log damaged"),
-        (Store::Intact(2), Log::Intact(3), "rebuild [log]"),
-        (Store::Intact(2), Log::Damaged(3), "rebuild [log store]"),
+        (Store::Intact(2), Log::Damaged(3), "resume [store], log damaged"),
+        (Store::Intact(2), Log::Intact(3), "create [log]"),
+        (Store::Intact(2), Log::Truncated(3), "rebuild [log], truncated"),
+        (Store::Intact(2), Log::Intact(4), "rebuild [log]"),
+        (Store::Intact(2), Log::Damaged(4), "rebuild [log store]"),
         (Store::WithoutIdentity(2), Log::Intact(2), "resume [store]"),
-        (Store::WithoutIdentity(2), Log::Intact(3), "rebuild [log]"),
+        (Store::WithoutIdentity(2), Log::Intact(4), "rebuild [log]"),
         (Store::Damaged(2), Log::Intact(1), "rebuild [log]"),
         (Store::Damaged(2), Log::Truncated(1), "rebuild [log], truncated"),
         (Store::Damaged(2), Log::Damaged(2), "rebuild [log store]"),
@@ -188,7 +204,8 @@ mod tests {
         (Store::RefusedButCopied(2), Log::Truncated(2), "retry [store]"),
         (Store::RefusedButCopied(2), Log::Truncated(3), "retry [log]"),
         (Store::RefusedButCopied(2), Log::Damaged(2), "retry [store]"),
-        (Store::RefusedButCopied(2), Log::Damaged(3), "retry [log store]"),
+        (Store::RefusedButCopied(2), Log::Damaged(3), "retry [store]"),
+        (Store::RefusedButCopied(2), Log::Damaged(4), "retry [log store]"),
         (Store::RefusedButCopied(2), Log::Missing, "retry [store]"),
         (Store::RefusedButCopied(2), Log::Refused, "retry [store]"),
     ];

@@ -16,8 +16,8 @@ use fyrd_core::time::Time;
 use crate::snapshot::Loaded;
 use crate::snapshot::error::StorageError;
 use crate::snapshot::files::{self, file_names, short_hash};
-use crate::snapshot::image::Image;
-use crate::snapshot::log::{self, Log};
+use crate::snapshot::format::image::Image;
+use crate::snapshot::format::log::{self, Log};
 use crate::snapshot::names::{self, FORMER_NAME_PREFIX};
 
 /// The maximum number of copies. A container may get a new name at each start.

@@ -13,7 +13,7 @@ use tracing::{info, warn};
 
 use crate::clock;
 
-use crate::snapshot::codec::key_tag;
+use crate::snapshot::format::codec::key_tag;
 use crate::snapshot::{OpenError, Recorder, Rejoin, SnapshotConfig, Watch, open_reserved};
 
 /// The state restored from the snapshot, and the recorder for this run. Without a snapshot, all fields are

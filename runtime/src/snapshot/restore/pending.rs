@@ -4,11 +4,14 @@
 use std::fs::File;
 use std::path::Path;
 
+use super::continuity::{Continuity, Members};
+use super::former_names;
 use super::last_run::{Restored, has_live_members};
-use super::{former_names, other_runs};
 use crate::clock;
+use crate::snapshot::format::log;
+use crate::snapshot::placement::card;
 use crate::snapshot::serf_text::{self, ReadOptions};
-use crate::snapshot::{OpenError, SnapshotConfig, directory, log};
+use crate::snapshot::{OpenError, SnapshotConfig, directory};
 
 /// The snapshot of a node whose sockets are not open yet.
 #[derive(Debug)]
@@ -38,6 +41,12 @@ impl PendingSnapshot {
         };
 
         let lock = directory::reserve(&config.path)?;
+        if let Some(to) = card::moved_to(&config.path) {
+            return Err(OpenError::Moved {
+                path: config.path,
+                to,
+            });
+        }
         let preview = Preview::read(&config);
         if preview.is_complete {
             return Ok(PendingSnapshot(Stage::Unopened {
@@ -130,27 +139,22 @@ impl Preview {
         let log = log::read(&config.path).ok()?;
         let current = log.image?;
         let is_complete = current.is_intact && !log.is_truncated;
-        let image = if other_runs::is_bypassed(&config.path) {
-            None
-        } else if current.owner.node == config.node {
-            Some(current)
+        let is_bypassed = card::is_bypassed(&config.path);
+        let image = if is_bypassed || current.owner.node == config.node {
+            current
         } else {
-            former_names::find(&config.node, &config.path, &current)
-        };
-        let Some(image) = image else {
-            return Some(Preview {
-                is_complete,
-                ..Preview::default()
-            });
+            former_names::find(&config.node, &config.path, &current).unwrap_or(current)
         };
 
+        let members = Continuity::of(&image, &config.node, config.rejoin, is_bypassed)
+            .kept()
+            .members;
         let (persisted, _) = image.persisted_state(clock::to_unix(clock::now()));
         let has_members = has_live_members(&persisted);
-        let rejoins = !image.left || config.rejoin.applies(image.checkpoint.stop);
         Some(Preview {
-            has_members_to_rejoin: has_members && rejoins,
+            has_members_to_rejoin: has_members && members == Members::Rejoined,
             is_complete,
-            may_lack_members: !has_members && !image.left,
+            may_lack_members: !has_members && !image.left && members == Members::Rejoined,
         })
     }
 }

@@ -6,9 +6,9 @@ use crate::snapshot::Loaded;
 use crate::snapshot::directory::SnapshotDirectory;
 use crate::snapshot::error::{OpenError, StorageError, close};
 use crate::snapshot::files::is_missing;
-use crate::snapshot::image::Image;
-use crate::snapshot::log::{self, LogState};
-use crate::snapshot::store::{self, Store, is_environment_error};
+use crate::snapshot::format::image::Image;
+use crate::snapshot::format::log::{self, LogState};
+use crate::snapshot::format::store::{self, Store, is_environment_error};
 
 /// The recovered state, and the store to which the node writes from now on.
 pub(super) struct Recovered {
@@ -43,7 +43,7 @@ fn read_copies(directory: &SnapshotDirectory) -> Result<Copies, StorageError> {
         image.entries.clear();
     }
 
-    let is_log_complete = log.is_intact() && !log.is_truncated;
+    let is_log_complete = log.is_complete();
     let (reason, salvaged) = match Store::open(&directory.store) {
         Ok((store, image)) => match choice::check_store(&image, &log) {
             Ok(()) => {

@@ -1,4 +1,4 @@
-//! Opens a snapshot at startup: recovers its state, discards what another node has stored in it, writes the
+//! Opens a snapshot at startup: recovers its state, discards what this start does not keep, writes the
 //! first batch, and starts the writer thread.
 
 use std::collections::BTreeMap;
@@ -11,20 +11,27 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::sync::watch;
 
+use super::continuity::{self, Continuity, Members};
+use super::former_names;
 use super::recovery::{self, Recovered};
-use super::{former_names, other_runs};
 use crate::panics::supervise_thread;
-use crate::snapshot::backlog::Runs;
-use crate::snapshot::batch::Batch;
 use crate::snapshot::directory::SnapshotDirectory;
 use crate::snapshot::disk::Disk;
 use crate::snapshot::error::{OpenError, StorageError, close};
-use crate::snapshot::image::{Image, Owner, UNKNOWN_IDENTITY};
-use crate::snapshot::mailbox::Mailbox;
-use crate::snapshot::recorder::Recorder;
-use crate::snapshot::runs::{Run, RunId};
-use crate::snapshot::worker::{self, Progress, Worker};
+use crate::snapshot::files::{is_out_of_space, is_unwritable};
+use crate::snapshot::format::batch::Batch;
+use crate::snapshot::format::image::{Image, SnapshotNode, UNKNOWN_IDENTITY};
+use crate::snapshot::format::log;
+use crate::snapshot::format::results::EventResult;
+use crate::snapshot::format::runs::{Run, RunId};
+use crate::snapshot::placement::card;
+use crate::snapshot::reserve;
+use crate::snapshot::writer::backlog::Runs;
+use crate::snapshot::writer::mailbox::Mailbox;
+use crate::snapshot::writer::recorder::Recorder;
+use crate::snapshot::writer::worker::{self, Progress, Worker};
 use crate::snapshot::{Loaded, SnapshotConfig, import};
+use fyrd_core::escape::escaped;
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::time::Time;
 use fyrd_core::wire::InstallId;
@@ -51,7 +58,7 @@ pub fn open(config: SnapshotConfig, lock: Option<File>, now: Time) -> Result<(Lo
         Err(error) => {
             loaded.memory = text.memory;
             loaded.left = text.left;
-            let owner = Owner {
+            let owner = SnapshotNode {
                 node: config.node.clone(),
                 identity: new_identity()?,
             };
@@ -70,9 +77,8 @@ fn open_directory(
 ) -> Result<Recorder, OpenError> {
     let path = &directory.path;
     loaded.warnings.extend(directory.warning.clone());
-    let is_bypassed = other_runs::is_bypassed(path);
+    let is_bypassed = card::is_bypassed(path);
     let recovered = recovery::recover(&directory, loaded)?;
-    let last_checkpoint = recovered.image.checkpoint;
     let Recovered { image, store } = if is_bypassed {
         former_names::forget_former_names(path);
         recovered
@@ -81,19 +87,20 @@ fn open_directory(
     };
 
     load_persisted_state(&image, path, now, loaded);
-    let has_later_run = config.binding.is_some()
-        && other_runs::skip_later_runs(path, &config.node, &last_checkpoint, now, &mut loaded.memory);
+    loaded.is_foreign = continuity::is_foreign(&image, &config.node);
+    let continuity = Continuity::of(&image, &config.node, config.rejoin, is_bypassed);
+    let skips_rejoin = continuity.kept().members == Members::SetAside;
     let stored_runs = image.runs();
+    let stored_results = image.results();
     // Free the entries now, because writing the log needs the same amount of memory again.
     drop(image.entries);
 
     let mut changes = Batch::default();
-    let owner = take_ownership(image.owner, &config.node, path, &mut changes, loaded)?;
-    if is_bypassed {
-        forget_outdated_state(path, &mut changes, loaded);
-    }
-    let runs = resumable_runs(stored_runs, is_bypassed || has_later_run, &mut changes, loaded);
-    let skips_rejoin = loaded.left && !config.rejoin.applies(loaded.stop);
+    discard_state(continuity, &image.owner.node, &config, now, &mut changes, loaded);
+    let owner = take_ownership(image.owner, &config.node, loaded.is_foreign)?;
+    let results = own_results(stored_results, loaded.is_foreign, &mut changes);
+    let mut runs = resumable_runs(stored_runs.clone(), continuity, &mut changes, loaded);
+    runs.restore_results(results.clone());
     if matches!(&store, Ok(Some(store)) if store.has_outdated_runs()) {
         let path = path.display();
         loaded.warnings.push(format!(
@@ -109,24 +116,43 @@ fn open_directory(
     changes.install = loaded.memory.install;
 
     let written_at = worker::now();
-    let disk = match store {
+    let rewrite = || {
+        let mut batch = Batch::of(loaded.memory.clone());
+        batch.left = changes.left;
+        batch.stop = changes.stop;
+        batch.key = loaded.key;
+        runs.record_all(&mut batch);
+        Disk::create(&directory, &owner, &batch, written_at)
+    };
+    let mut disk = match store {
         Ok(Some(store)) => Disk::resume(&directory, &owner, store, &changes, written_at),
-        Ok(None) => {
-            let mut batch = Batch::of(loaded.memory.clone());
-            batch.left = changes.left;
-            batch.stop = changes.stop;
-            batch.key = loaded.key;
-            runs.record_all(&mut batch);
-            Disk::create(&directory, &owner, &batch, written_at)
-        }
+        Ok(None) => rewrite(),
         Err(error) => Err(error),
     };
+    if let Err(StorageError::Io(error)) = &disk
+        && is_out_of_space(error)
+    {
+        // Even without a reserve, the log may fit where the store does not.
+        reserve::free_after(error, path);
+        disk = rewrite();
+    }
 
     if disk.is_ok() {
         former_names::remove(path, &config.node);
         if is_bypassed {
-            other_runs::clear_bypassed(path);
+            card::clear_note(path);
         }
+    } else if continuity.kept().work && has_run(loaded) && cannot_record(&disk, path, written_at) {
+        discard_state(
+            Continuity::Unrecorded,
+            &config.node,
+            &config,
+            now,
+            &mut changes,
+            loaded,
+        );
+        runs = resumable_runs(stored_runs, Continuity::Unrecorded, &mut changes, loaded);
+        runs.restore_results(results);
     }
 
     let former_members = if skips_rejoin {
@@ -160,16 +186,67 @@ fn switch_name(current: Recovered, node: &str, path: &Path, loaded: &mut Loaded)
     Recovered { image, store }
 }
 
-/// Makes the node start like a new one, because it has run without this snapshot, and may have handled any event since.
-fn forget_outdated_state(path: &Path, changes: &mut Batch, loaded: &mut Loaded) {
-    let path = path.display();
-    loaded.warnings.push(format!(
-        "this node has run without the snapshot {path}, so that is out of date: keeping its keys and clocks, but \
-         discarding its members ({}); use -join to join a cluster",
-        loaded.memory.members.len()
-    ));
-    begin_new_install(changes, loaded);
-    loaded.memory.marks = other_runs::skipping_history(loaded.memory.marks);
+/// Drops from `loaded` what this start does not keep, except for the handler runs, and adds that to `changes`. `previous`
+/// is the name of the last run.
+fn discard_state(
+    continuity: Continuity,
+    previous: &str,
+    config: &SnapshotConfig,
+    now: Time,
+    changes: &mut Batch,
+    loaded: &mut Loaded,
+) {
+    let path = config.path.display();
+    let members = loaded.memory.members.len();
+    loaded.warnings.push(match continuity {
+        Continuity::Same | Continuity::Retired => return,
+        Continuity::Unrecorded => format!(
+            "the snapshot {path} cannot be written, so it cannot tell which events earlier starts have handled: skipping \
+             the missed events, so that none runs at each start. Free or repair the disk"
+        ),
+        Continuity::Outdated => format!(
+            "this node has run without the snapshot {path}, so that is out of date: keeping its keys and clocks, but \
+             discarding its members ({members}); use -join to join a cluster"
+        ),
+        Continuity::Foreign => format!(
+            "the snapshot {path} was written by node '{previous}', but this node is '{}', so the disk may have \
+             been cloned: keeping its clocks, but discarding its members ({members}); use -join to join a cluster",
+            config.node
+        ),
+    });
+    for event in &loaded.memory.early_events {
+        loaded.warnings.push(format!(
+            "dropping user event '{}' in the snapshot, which waited for a join: it belongs to another node, or is out of date",
+            escaped(&event.name)
+        ));
+    }
+
+    if continuity.kept().members == Members::Dropped {
+        for record in loaded.memory.begin_new_install() {
+            changes.note(record);
+        }
+    } else {
+        loaded.memory.skip_missed_events(now);
+    }
+    if continuity == Continuity::Outdated {
+        let marks = &mut loaded.memory.marks;
+        marks.event_floor = marks.event_floor.max(marks.event);
+        marks.query_floor = marks.query_floor.max(marks.query);
+    }
+}
+
+/// False for a new snapshot, which has nothing to repeat.
+fn has_run(loaded: &Loaded) -> bool {
+    loaded.memory.install.is_some() || !loaded.memory.members.is_empty()
+}
+
+/// True if the disk is full or read-only, and has not even taken the log that was written at this time.
+fn cannot_record(disk: &Result<Disk, StorageError>, path: &Path, written_at: Time) -> bool {
+    let has_new_log = || {
+        let image = log::read(path).ok().and_then(|log| log.image);
+        image.is_some_and(|image| image.checkpoint.written == written_at.as_nanos())
+    };
+    matches!(disk, Err(StorageError::Io(error)) if is_unwritable(error)) && !has_new_log()
 }
 
 /// Decodes the node's state into `loaded`.
@@ -188,34 +265,14 @@ fn load_persisted_state(image: &Image, path: &Path, now: Time, loaded: &mut Load
     }
 }
 
-/// Returns `node` as the snapshot's new owner. If another node wrote the snapshot, drops its members and events from
-/// `loaded` and adds their removal to `changes`.
-fn take_ownership(
-    previous: Owner,
-    node: &str,
-    path: &Path,
-    changes: &mut Batch,
-    loaded: &mut Loaded,
-) -> Result<Owner, OpenError> {
-    loaded.is_foreign = !previous.node.is_empty() && previous.node != node;
-    if loaded.is_foreign {
-        let path = path.display();
-        loaded.warnings.push(format!(
-            "the snapshot {path} was written by node '{}', but this node is '{}', so the disk may have \
-             been cloned: keeping its clocks, but discarding its members ({}); use -join to join a cluster",
-            previous.node,
-            node,
-            loaded.memory.members.len()
-        ));
-        begin_new_install(changes, loaded);
-    }
-
-    let identity = if loaded.is_foreign || previous.identity == UNKNOWN_IDENTITY {
+/// Returns `node` as the snapshot's new owner.
+fn take_ownership(previous: SnapshotNode, node: &str, is_foreign: bool) -> Result<SnapshotNode, OpenError> {
+    let identity = if is_foreign || previous.identity == UNKNOWN_IDENTITY {
         new_identity()?
     } else {
         previous.identity
     };
-    Ok(Owner {
+    Ok(SnapshotNode {
         node: node.to_owned(),
         identity,
     })
@@ -225,15 +282,15 @@ fn take_ownership(
 /// ones to `changes`.
 fn resumable_runs(
     stored: BTreeMap<RunId, Option<Run>>,
-    is_outdated: bool,
+    continuity: Continuity,
     changes: &mut Batch,
     loaded: &mut Loaded,
 ) -> Runs {
+    let stored_count = stored.len();
     let mut own = BTreeMap::new();
     for (id, run) in stored {
         if let Some(run) = run
-            && !loaded.is_foreign
-            && !is_outdated
+            && continuity.kept().work
         {
             own.insert(id, Arc::new(run));
         } else {
@@ -241,15 +298,14 @@ fn resumable_runs(
         }
     }
 
-    if !changes.runs.is_empty() {
-        let why = if loaded.is_foreign {
-            "belong to another node"
-        } else if is_outdated {
-            "are out of date"
-        } else {
-            "are damaged"
+    let count = stored_count - own.len();
+    if count > 0 {
+        let why = match continuity {
+            Continuity::Same | Continuity::Retired => "are damaged",
+            Continuity::Unrecorded => "may have run already",
+            Continuity::Outdated => "are out of date",
+            Continuity::Foreign => "belong to another node",
         };
-        let count = changes.runs.len();
         loaded.warnings.push(format!(
             "dropping handler runs in the snapshot that {why}: {count}"
         ));
@@ -257,17 +313,23 @@ fn resumable_runs(
     Runs::new(own)
 }
 
-/// Makes `loaded` the state of a node that has never joined, and adds that to `changes`.
-fn begin_new_install(changes: &mut Batch, loaded: &mut Loaded) {
-    for event in &loaded.memory.early_events {
-        loaded.warnings.push(format!(
-            "dropping user event '{}' in the snapshot, which waited for a join: it belongs to another node, or is out of date",
-            event.name.escape_debug()
-        ));
+/// Returns the stored results of this node's handlers, and adds the removal of damaged or foreign ones to `changes`.
+fn own_results(
+    stored: BTreeMap<u64, Option<EventResult>>,
+    is_foreign: bool,
+    changes: &mut Batch,
+) -> BTreeMap<u64, Arc<EventResult>> {
+    let mut own = BTreeMap::new();
+    for (number, result) in stored {
+        if let Some(result) = result
+            && !is_foreign
+        {
+            own.insert(number, Arc::new(result));
+        } else {
+            changes.results.insert(number, None);
+        }
     }
-    for record in loaded.memory.begin_new_install() {
-        changes.note(record);
-    }
+    own
 }
 
 /// Starts the thread that writes the snapshot as `owner`, and notes that owner's install ID in `loaded`.
@@ -275,7 +337,7 @@ fn spawn_worker(
     config: SnapshotConfig,
     loaded: &mut Loaded,
     directory: Option<SnapshotDirectory>,
-    owner: Owner,
+    owner: SnapshotNode,
     disk: Result<Disk, StorageError>,
     runs: Runs,
 ) -> Result<Recorder, OpenError> {

@@ -1,7 +1,7 @@
 //! The cases in which a host cannot keep the promise (docs/internals/guarantees.md#exemptions).
 
-use super::Case;
 use super::ledger::{Fact, Install, Ledger};
+use super::{Case, TOLERANCE};
 use crate::check::events::SETTLING_TIME;
 
 /// The reason, if any, why a host may lack an event that was sent after its join.
@@ -36,6 +36,8 @@ pub(super) fn for_old_event(ledger: &Ledger, case: Case) -> Option<&'static str>
     let is_foreign = ledger.events[case.event].cluster != install.cluster;
     let join = install.join.as_ref()?;
     let was_peer_behind = !join.known_to_peer.contains(&Fact::Event(case.event));
+    // A new peer may have sent its request before it had learned anything.
+    let was_peer_new = join.at < join.peer_joined_at + TOLERANCE;
     let event = &ledger.events[case.event];
     let may_be_misdated = event.is_before_contact || event.accepted < join.peer_joined_at;
     let sender = &ledger.installs[event.sender];
@@ -49,7 +51,7 @@ pub(super) fn for_old_event(ledger: &Ledger, case: Case) -> Option<&'static str>
         None
     } else if ledger.has_had_wrong_clock && (was_peer_behind || may_be_misdated) {
         Some("old: a wrong clock, and a sender that was out of contact")
-    } else if ledger.has_had_old_version && was_peer_behind {
+    } else if ledger.has_had_old_version && (was_peer_behind || was_peer_new) {
         Some("old: beside an old version, the first peer did not know the event")
     } else {
         None

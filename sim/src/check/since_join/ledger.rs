@@ -15,8 +15,9 @@ const BOOT_ALLOWANCE: Duration = Duration::from_secs(60);
 /// A host has sent its waiting events this long after its first contact.
 const SENDING_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// A join has ended this long after its first answer, even if another seed is down.
-const JOIN_DURATION_MAX: Duration = Duration::from_secs(40);
+/// A join has ended this long after its first answer. If a remembered member stalls, the ping and the request for its
+/// member list each take the `tcp_timeout` of `wan`.
+const JOIN_DURATION_MAX: Duration = Duration::from_secs(65);
 
 /// The greatest error of a wall clock that counts as right.
 const CLOCK_SKEW_MAX_MS: i64 = 1000;
@@ -148,6 +149,11 @@ impl Ledger {
             Step::Stopped => self.stop(number, *at),
             Step::NewDisk => self.add_install(*host, None, cluster),
             Step::Renamed => self.add_install(*host, Some(disk), cluster),
+            Step::JoinForgotten => {
+                let waiting = std::mem::take(&mut install.waiting);
+                self.add_install(*host, Some(disk), cluster);
+                self.installs.last_mut().expect("the new install").waiting = waiting;
+            }
             Step::Moved(cluster) => self.move_install(number, *cluster),
             Step::SnapshotConverted(kind) => self.convert_snapshot(number, *kind),
             Step::JoinCommand => install.is_in_doubt |= install.first_contact_in_run.is_none(),
@@ -235,6 +241,8 @@ impl Ledger {
     }
 
     fn stop(&mut self, number: usize, at: Time) {
+        self.extend_boot_events(number);
+
         let install = &mut self.installs[number];
         install.is_running = false;
         if install.first_contact_in_run.take().is_some() {
@@ -244,6 +252,20 @@ impl Ledger {
             let host = install.host;
             let cluster = install.cluster;
             self.add_install(host, None, cluster);
+        }
+    }
+
+    /// A host that is stopped during its first join keeps its waiting events, and their allowance, for the next run.
+    fn extend_boot_events(&mut self, number: usize) {
+        let install = &self.installs[number];
+        let Some(join) = &install.join else {
+            return;
+        };
+        for (event_number, event) in self.events.iter_mut().enumerate() {
+            let is_unsent = !self.deliveries.contains_key(&(install.disk, event_number));
+            if event.sender == number && event.accepted <= join.at && is_unsent {
+                event.latest = event.accepted + BOOT_ALLOWANCE;
+            }
         }
     }
 

@@ -1,5 +1,7 @@
 //! An accepted event is handled, whenever it is sent: at boot, together with others, or while the only other host is off.
 
+use std::assert_matches;
+
 use fyrd_core::serf::{Answer, Command, Event, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_keys::{Cipher, Key};
@@ -174,7 +176,7 @@ fn without_a_snapshot_queued_boot_events_keep_their_order_on_leave_and_timeout()
         start_expecting_seeds(&mut world, host);
         world.run_for(millis(55_000));
         let too_large = world.ask(host, event("large", &"x".repeat(500), false));
-        assert!(matches!(too_large, Answer::Failed(_)));
+        assert_matches!(too_large, Answer::Failed(_));
 
         let mut names: Vec<String> = (0..255).map(|number| number.to_string()).collect();
         for name in &names {

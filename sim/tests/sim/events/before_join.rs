@@ -1,5 +1,7 @@
 //! An event that waits for the join survives a restart and a long outage, and reaches only the sender's own cluster.
 
+use std::assert_matches;
+
 use fyrd_core::serf::{Answer, Command, RetryJoin, Seeds};
 use fyrd_sim::check::{ExactlyOnce, InOrder, Watch};
 use fyrd_sim::fault::Fault;
@@ -221,10 +223,7 @@ fn an_event_is_refused_while_256_wait_and_none_is_lost() {
         send(&mut world, sender, &number.to_string());
     }
     for _ in 0..2 {
-        assert!(matches!(
-            world.ask(sender, user_event("refused", "")),
-            Answer::Failed(_)
-        ));
+        assert_matches!(world.ask(sender, user_event("refused", "")), Answer::Failed(_));
         world.run_for(secs(70));
     }
 
@@ -259,7 +258,7 @@ fn an_event_that_a_full_disk_has_refused_is_stored_when_there_is_room() {
     let (mut world, others, sender) = cluster_with_waiting_event();
     world.set_disk(sender, Disk::Fails);
     let answer = world.ask(sender, user_event("second", ""));
-    assert!(matches!(answer, Answer::Failed(_)));
+    assert_matches!(answer, Answer::Failed(_));
     world.set_disk(sender, Disk::Swift);
     world.crash(sender);
     world.net.links.heal();

@@ -1,5 +1,6 @@
 //! User events arrive exactly once, even in bursts and on an unreliable network.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -187,10 +188,7 @@ fn a_join_that_ignores_old_events_gets_new_ones_only() {
         };
 
         let joined = world.ask(late, join);
-        assert!(
-            matches!(joined, Answer::Joined { contacted: 1, .. }),
-            "{joined:?}"
-        );
+        assert_matches!(joined, Answer::Joined { contacted: 1, .. });
 
         // Later push/pulls offer the old events again, which must still be ignored.
         world.run_for(secs(120));

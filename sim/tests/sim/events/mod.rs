@@ -15,4 +15,5 @@ mod queries;
 mod query_responses;
 mod quiet_outages;
 mod reinstalls;
+mod results;
 mod wan_outages;

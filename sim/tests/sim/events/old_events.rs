@@ -1,6 +1,8 @@
 //! A node takes and offers only the user events of its own cluster, and none from before its join
 //! (docs/internals/user-events.md#which-events-a-host-handles).
 
+use std::assert_matches;
+
 use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, Seeds, Tags};
 use fyrd_keys::Key;
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
@@ -24,10 +26,7 @@ fn join(world: &mut World, host: HostId, seeds: &[HostId]) {
     let contacted = targets.len();
     let ignore_old = true;
     let joined = world.ask(host, Command::Join { targets, ignore_old });
-    assert!(
-        matches!(joined, Answer::Joined { contacted: all, .. } if all == contacted),
-        "{joined:?}"
-    );
+    assert_matches!(joined, Answer::Joined { contacted: all, .. } if all == contacted);
 }
 
 /// Adds hosts with snapshots.

@@ -137,7 +137,7 @@ fn filters_choose_the_nodes_that_answer() {
     ] {
         let params = QueryParams {
             filter_nodes: nodes.iter().map(|name| (*name).to_owned()).collect(),
-            filter_tags: tag.map(role).unwrap_or_default(),
+            filter_tags: tag.map_or_default(role),
             ..query_named("filtered")
         };
         let id = run_query(&mut world, hosts[3], params);

@@ -5,7 +5,7 @@ use fyrd_core::serf::{Answer, Command, MemberEventKind, MemberStatus, NodeConfig
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::InstallId;
 use fyrd_sim::link::Link;
-use fyrd_sim::{HostId, World, WorldConfig};
+use fyrd_sim::{HostId, OldSnapshot, World, WorldConfig};
 
 use crate::support::{delivered_names, key, millis, secs, user_event};
 
@@ -569,4 +569,28 @@ fn a_new_host_handles_the_event_of_a_sender_whose_time_lags_behind() {
     world.run_for(millis(50));
     send(world, sender, "deploy");
     assert_delivered(world, &[new], &["deploy"]);
+}
+
+/// The first peer has not seen the event, and its stamp is within the allowance for senders whose time lags.
+#[test]
+fn a_host_does_not_repeat_an_event_that_it_handled_as_serf_just_before_its_upgrade() {
+    in_each_world(|world| {
+        let [first_peer, sender, upgraded] = cluster(world, ["first-peer", "sender", "upgraded"]);
+        world.net.links.partition(&[first_peer], &[sender, upgraded]);
+        assert_eq!(world.ask(sender, user_event("handled", "")), Answer::Done);
+        world.run_for(millis(400));
+        assert_eq!(delivered_names(world, upgraded), ["handled"]);
+
+        world.crash(upgraded);
+        world.convert_snapshot(upgraded, OldSnapshot::Serf);
+        world.net.links.heal();
+        world.net.links.partition(&[sender], &[first_peer, upgraded]);
+        assert_eq!(world.ask(sender, user_event("missed", "")), Answer::Done);
+        world.run_for(millis(100));
+
+        world.start(upgraded);
+        world.run_for(secs(3));
+        world.net.links.heal();
+        assert_delivered(world, &[first_peer, upgraded], &["handled", "missed"]);
+    });
 }

@@ -1,5 +1,6 @@
 //! Isolation: a node that receives nothing cannot tell whether its peers have failed or it is cut off.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use fyrd_core::serf::{Event, MemberStatus};
@@ -182,8 +183,9 @@ fn only_an_isolated_host_reports_its_isolation_and_does_so_in_ten_seconds() {
             let cut = world.now();
             world.run_for(secs(10));
             let first = isolation_events(&world, *isolated);
-            assert!(
-                matches!(first[..], [(_, true)]),
+            assert_matches!(
+                first[..],
+                [(_, true)],
                 "seed {seed}, {count}: {first:?} after {cut:?}"
             );
             // With three hosts, one lost packet from the only remaining peer can look like isolation.
@@ -195,10 +197,7 @@ fn only_an_isolated_host_reports_its_isolation_and_does_so_in_ten_seconds() {
             world.net.links.heal();
             world.run_for(secs(60));
             let all = isolation_events(&world, *isolated);
-            assert!(
-                matches!(all[..], [(_, true), (_, false)]),
-                "seed {seed}, {count}: {all:?}"
-            );
+            assert_matches!(all[..], [(_, true), (_, false)], "seed {seed}, {count}: {all:?}");
         }
     }
 }

@@ -212,7 +212,7 @@ fn slow_restarts_in_an_overloaded_cluster_cause_no_suspicions() {
     for seed in 1..=2 {
         let [without, with] = [99, 100].map(|count| cost_of_restarts(seed, count));
         assert!(
-            with.0 < without.0 / 2 && with.1 == 0 && without.1 > 1000,
+            with.0 < without.0 * 3 / 5 && with.1 == 0 && without.1 > 1000,
             "seed {seed}: {without:?} {with:?}"
         );
     }

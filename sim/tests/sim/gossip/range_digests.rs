@@ -1,5 +1,6 @@
 //! Push/pulls by range digests, and the traffic of clusters that form and restart (docs/internals/membership.md#range-digests).
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
@@ -153,10 +154,7 @@ fn join(world: &mut World, host: HostId, to: HostId) {
 fn await_join(world: &mut World, host: HostId, id: CommandId) {
     assert!(world.run_until(secs(5), |world| world.host(host).answers.contains_key(&id)));
     let (_, answer) = &world.host(host).answers[&id];
-    assert!(
-        matches!(answer, Answer::Joined { contacted: 1, .. }),
-        "{answer:?}"
-    );
+    assert_matches!(answer, Answer::Joined { contacted: 1, .. });
     world.run_for(Duration::from_millis(20));
 }
 

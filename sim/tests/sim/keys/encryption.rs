@@ -1,5 +1,6 @@
 //! A running cluster turns encryption on in three steps, and counts as unencrypted until the last one.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use fyrd_core::envelope::EncryptionStep::{self, Decrypts, Done, Encrypts};
@@ -86,7 +87,7 @@ fn list_keys(world: &mut World, host: HostId) -> Answer {
 #[test]
 fn key_commands_and_host_key_exchange_work_only_once_encryption_is_enforced() {
     let (mut world, hosts) = cluster(Encrypts);
-    assert!(matches!(list_keys(&mut world, hosts[0]), Answer::Failed(_)));
+    assert_matches!(list_keys(&mut world, hosts[0]), Answer::Failed(_));
     let Answer::Keys(report) = list_keys(&mut world, hosts[1]) else {
         panic!("a host at the last step lists keys");
     };
@@ -99,7 +100,7 @@ fn key_commands_and_host_key_exchange_work_only_once_encryption_is_enforced() {
     world.set_encryption_step(hosts[0], Done);
     assert!(world.run_until(MINUTE, |world| is_exchanged(world, 0, 1)
         && is_exchanged(world, 1, 0)));
-    assert!(matches!(list_keys(&mut world, hosts[0]), Answer::Keys(report) if report.errors == 0));
+    assert_matches!(list_keys(&mut world, hosts[0]), Answer::Keys(report) if report.errors == 0);
 }
 
 #[test]
@@ -152,10 +153,7 @@ fn no_key_leaves_a_host_that_sends_plaintext() {
     let key: Key = KEY.parse().unwrap();
     for op in [KeyOp::Install, KeyOp::Use, KeyOp::Remove, KeyOp::List] {
         let key = KeyBytes(key.to_text().as_bytes().to_vec().into());
-        assert!(matches!(
-            world.ask(hosts[0], Command::Keys { op, key }),
-            Answer::Failed(_)
-        ));
+        assert_matches!(world.ask(hosts[0], Command::Keys { op, key }), Answer::Failed(_));
     }
 
     // This host takes the last step too early, but its request still arrives.

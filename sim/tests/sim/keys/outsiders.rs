@@ -1,5 +1,7 @@
 //! A host without the key learns nothing, and changes nothing.
 
+use std::assert_matches;
+
 use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus, Tags};
 use fyrd_sim::{World, WorldConfig};
 
@@ -70,10 +72,7 @@ fn a_peer_without_the_key_cannot_join_and_changes_nothing() {
                 ignore_old: false,
             },
         );
-        assert!(
-            matches!(joined, Answer::Joined { contacted: 0, .. }),
-            "{joined:?}"
-        );
+        assert_matches!(joined, Answer::Joined { contacted: 0, .. });
         world.run_for(secs(30));
         assert!(world.all_alive(&hosts));
         assert!(

@@ -3,6 +3,7 @@
 mod reboots;
 mod theft;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -135,10 +136,7 @@ fn time_under_loss(seed: u64, count: usize, profile: &str, link: Link) -> Durati
     let start = world.now();
     rotate(&mut world, hosts[0], 1);
     let outcome = await_outcome(&mut world, hosts[0]);
-    assert!(
-        matches!(outcome, Progress::Done { members, .. } if members == count),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Progress::Done { members, .. } if members == count);
     assert_keyrings(&world, &hosts, &[1]);
     world.now().since(start)
 }
@@ -197,17 +195,16 @@ fn a_rotation_restores_the_old_primary_key_if_a_member_fails_during_the_switch()
         panic!("it has succeeded");
     };
     assert_eq!((&stop.cause, stop.primary), (&Cause::Timeout, Primary::Restored));
-    assert!(
-        matches!(Vec::from_iter(&stop.doubts)[..], [(name, Doubt::Absent(_))] if name == "n4"),
+    assert_matches!(Vec::from_iter(&stop.doubts)[..], [(name, Doubt::Absent(_))] if name == "n4",
         "{stop:?}"
     );
     assert_keyrings(&world, &hosts[..4], &[0, 1]);
 
     world.rotate(hosts[1], plan_skipping("n4"), key(1), |_| {});
-    assert!(matches!(
+    assert_matches!(
         await_outcome(&mut world, hosts[1]),
         Progress::Done { members: 4, .. }
-    ));
+    );
 }
 
 #[test]
@@ -263,7 +260,7 @@ fn replace_key(world: &mut World, hosts: &[HostId], is_by_hand: bool) {
         rotate_exclusively(world, hosts[1], hosts, 2);
 
         let end = await_outcome(world, hosts[1]);
-        assert!(matches!(end, Progress::Done { .. }), "{end:?}");
+        assert_matches!(end, Progress::Done { .. });
         return;
     }
 
@@ -347,10 +344,7 @@ fn the_lease_of_a_failed_leader_ends_early() {
 fn assert_stops_before_the_switch(world: &mut World, leader: HostId, cause: Cause) {
     let end = await_outcome(world, leader);
     let expected = (&cause, Some(Stage::Install), Primary::Unchanged);
-    assert!(
-        matches!(&end, Progress::Stopped(stop) if (&stop.cause, stop.stage, stop.primary) == expected),
-        "{end:?}"
-    );
+    assert_matches!(&end, Progress::Stopped(stop) if (&stop.cause, stop.stage, stop.primary) == expected);
 }
 
 #[test]
@@ -384,10 +378,7 @@ fn the_new_key_is_installed_but_not_made_primary_if_a_member_cannot_persist_it()
             assert_stops_before_the_switch(&mut world, hosts[0], Cause::Timeout);
 
             let end = await_outcome(&mut world, hosts[0]);
-            assert!(
-                matches!(&end, Progress::Stopped(stop) if stop.doubts == doubts),
-                "{end:?}"
-            );
+            assert_matches!(&end, Progress::Stopped(stop) if stop.doubts == doubts);
             assert_keyrings(&world, &hosts, &[0, 1]);
         }
     }
@@ -401,10 +392,7 @@ fn a_rotation_goes_on_when_the_new_key_is_stored_within_the_timeout() {
     assert_keyrings(&world, &hosts, &[0, 1]);
 
     world.set_disk(hosts[2], Disk::Swift);
-    assert!(matches!(
-        await_outcome(&mut world, hosts[0]),
-        Progress::Done { .. }
-    ));
+    assert_matches!(await_outcome(&mut world, hosts[0]), Progress::Done { .. });
     assert_keyrings(&world, &hosts, &[1]);
 }
 
@@ -416,10 +404,7 @@ fn an_unsaved_switch_stops_only_an_ordinary_rotation() {
     rotate_exclusively(&mut world, hosts[0], &hosts[..3], 1);
     world.run_for(Duration::from_secs(1));
     world.host_mut(hosts[1]).keys.save_time = millis(5);
-    assert!(matches!(
-        await_outcome(&mut world, hosts[0]),
-        Progress::Done { .. }
-    ));
+    assert_matches!(await_outcome(&mut world, hosts[0]), Progress::Done { .. });
 
     let (mut world, hosts) = cluster(9, 4);
     world.host_mut(hosts[2]).keys.is_stored = true;
@@ -444,7 +429,7 @@ fn a_member_failure_stops_a_rotation_unless_it_confirmed_the_last_stage() {
     world.crash(hosts[2]);
 
     let end = await_outcome(&mut world, hosts[0]);
-    assert!(matches!(end, Progress::Done { .. }), "{end:?}");
+    assert_matches!(end, Progress::Done { .. });
 }
 
 #[test]
@@ -457,7 +442,7 @@ fn a_leader_paused_until_its_leases_expire_still_completes_the_rotation() {
     world.thaw(hosts[0]);
 
     let end = await_outcome(&mut world, hosts[0]);
-    assert!(matches!(end, Progress::Done { members: 4, .. }), "{end:?}");
+    assert_matches!(end, Progress::Done { members: 4, .. });
 }
 
 #[test]
@@ -499,10 +484,7 @@ fn a_member_that_leaves_and_rejoins_during_a_rotation_gets_the_new_key() {
         world.join_without_replay(hosts[3], hosts[0]);
 
         let end = await_outcome(&mut world, hosts[0]);
-        assert!(
-            matches!(end, Progress::Done { members: 4, .. }),
-            "{stage:?}: {end:?}"
-        );
+        assert_matches!(end, Progress::Done { members: 4, .. }, "{stage:?}: {end:?}");
         assert_keyrings(&world, &hosts, &[1]);
     }
 }
@@ -528,8 +510,9 @@ fn a_reinstalled_member_that_has_just_joined_gets_the_new_key() {
         rotate(&mut world, hosts[0], 1);
 
         let end = await_outcome(&mut world, hosts[0]);
-        assert!(
-            matches!(end, Progress::Done { members: 4, .. }),
+        assert_matches!(
+            end,
+            Progress::Done { members: 4, .. },
             "{seconds_away} s: {end:?}"
         );
         assert_keyrings(&world, &hosts, &[1]);
@@ -582,17 +565,14 @@ fn an_unresponsive_leader_blocks_another_rotation_only_until_its_lease_expires()
 
     let start = world.now();
     rotate_exclusively(&mut world, hosts[1], &hosts[1..4], 2);
-    assert!(matches!(
+    assert_matches!(
         await_outcome(&mut world, hosts[1]),
         Progress::Done { members: 3, .. }
-    ));
+    );
     assert!(world.now().since(start) < LEASE + Duration::from_secs(2));
 
     world.thaw(hosts[0]);
-    assert!(matches!(
-        await_outcome(&mut world, hosts[0]),
-        Progress::Stopped(_)
-    ));
+    assert_matches!(await_outcome(&mut world, hosts[0]), Progress::Stopped(_));
     assert_keyrings(&world, &hosts[1..4], &[2]);
 }
 
@@ -704,7 +684,7 @@ fn a_host_behind_a_relay_completes_a_rotation_after_its_incarnation_has_changed(
     world.command(far, Command::SetTags([("a".to_owned(), "b".to_owned())].into()));
 
     let end = await_outcome(&mut world, leader);
-    assert!(matches!(end, Progress::Done { .. }), "{end:?}");
+    assert_matches!(end, Progress::Done { .. });
     assert_keyrings(&world, &hosts[..3], &[1]);
 }
 

@@ -1,5 +1,7 @@
 //! The list of members on a simulated network: joining, failing, refuting, leaving, partitions.
 
+use std::assert_matches;
+
 use fyrd_core::serf::{Answer, Command, JoinTarget, MemberEventKind, MemberStatus, Tags};
 use fyrd_core::swim::formulas::suspicion_bounds;
 use fyrd_core::wire::{Message, Scratch, decode_datagram};
@@ -381,7 +383,7 @@ fn a_leaving_node_does_not_announce_new_tags() {
     let hosts = world.cluster(4);
     assert_eq!(world.ask(hosts[1], Command::Leave), Answer::Done);
     let answer = world.ask(hosts[1], Command::SetTags(tags(&[("role", "ghost")])));
-    assert!(matches!(answer, Answer::Failed(_)), "{answer:?}");
+    assert_matches!(answer, Answer::Failed(_));
     world.run_for(secs(5));
     assert!(world.all_see(&without(&hosts, hosts[1]), hosts[1], MemberStatus::Left));
 }

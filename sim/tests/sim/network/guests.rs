@@ -1,5 +1,6 @@
 //! Guests (hosts behind NAT) and the gateways that relay for them.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -287,10 +288,7 @@ fn streams_reach_a_guest() {
             targets: vec![target],
             ignore_old: true,
         };
-        assert!(
-            matches!(world.ask(new, join), Answer::Joined { .. }),
-            "seed {seed}"
-        );
+        assert_matches!(world.ask(new, join), Answer::Joined { .. }, "seed {seed}");
         assert!(world.run_until(secs(5), |world| world.all_see(
             &[new],
             hosts[3],

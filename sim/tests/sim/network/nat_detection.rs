@@ -1,5 +1,6 @@
 //! Hosts that find out by themselves whether they need a gateway.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -180,8 +181,9 @@ fn a_gateway_failure_during_the_check_is_not_taken_for_nat() {
             let is_guest = world.node(laptop).via().is_some();
             assert_eq!(is_guest, gateways == 2, "seed {seed}");
             let answer = world.host(laptop).answers.get(&join).map(|(_, answer)| answer);
-            assert!(
-                matches!(answer, Some(Answer::Joined { contacted: 1, .. })),
+            assert_matches!(
+                answer,
+                Some(Answer::Joined { contacted: 1, .. }),
                 "seed {seed}: {answer:?}"
             );
         }

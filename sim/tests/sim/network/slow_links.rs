@@ -3,6 +3,7 @@
 mod gateways;
 mod joins;
 mod leaves;
+mod offers;
 mod rejoins;
 mod repairs;
 mod rotation;

@@ -106,6 +106,34 @@ fn a_seed_that_left_and_restarted_is_rejoined() {
     }
 }
 
+/// A member may dial the old seed during its leave, and get an answer. That must not keep it from dialling the new one.
+#[test]
+fn the_only_seed_is_joined_within_40_s_of_its_replacement_under_a_new_name() {
+    for seed in 0..60 {
+        let mut config = WorldConfig::new(seed);
+        config.profile = Profile::builtin("wan").expect("a profile");
+        config.key = some_key();
+        let mut world = World::new(config);
+        let hosts = world.cluster(2);
+        let address = world.host(hosts[0]).addr().to_string();
+        world.name_hosts(&address, &hosts[..1]);
+        let joined = vec![address];
+        world.seeds(hosts[1], Seeds { joined, retry: None });
+        world.run_for(secs(60 + seed));
+
+        world.ask(hosts[0], Command::Leave);
+        // The agent waits for its handlers.
+        world.run_for(secs(3));
+        world.stop(hosts[0]);
+        world.replace_disk(hosts[0]);
+        world.rename(hosts[0], "replacement");
+        world.start(hosts[0]);
+
+        let together = world.run_until(secs(40), |world| world.all_alive(&hosts));
+        assert!(together, "seed {seed}");
+    }
+}
+
 fn some_key() -> Option<Key> {
     Key::from_bytes(Cipher::Aes256Gcm, &[1; 32]).ok()
 }

@@ -21,6 +21,22 @@ FOCUS = """const at = document.activeElement;
     const style = getComputedStyle(at);
     return [(at.id && at.tagName === 'SELECT' ? at.id : name || at.id).trim(), style.outlineStyle !== 'none' && style.outlineWidth !== '0px']"""
 
+EVENT_TIME = """const line = [...document.querySelectorAll('#log li')].find((line) => line.textContent.includes(arguments[0]));
+    return Date.parse(line.querySelector('time').dateTime) / 1000"""
+
+# The texts that extend beyond their cell, button, section or the window, and the cells that are only a few letters wide.
+MISFITS = """const boxes = document.querySelectorAll('header, #problems li, #counts span, #sites button, #list td, #list th, #log li');
+    const fits = (box) => {
+        const right = (box.closest('section') || document.documentElement).getBoundingClientRect().right;
+        const spills = box.scrollWidth > box.clientWidth + 1 || box.scrollHeight > box.clientHeight + 1;
+        const isSqueezed = box.textContent.length > 12 && box.clientWidth < 50;
+        return box.getBoundingClientRect().right <= right + 1 && !spills && !isSqueezed;
+    };
+    return [...boxes].filter((box) => box.offsetParent && !fits(box)).map((box) => box.textContent)"""
+
+IS_GREY = """const isGrey = (at) => Boolean(at) && (getComputedStyle(at).filter.includes('grayscale') || isGrey(at.parentElement));
+    return isGrey(document.querySelector(arguments[0]))"""
+
 BOX = """const [selector, text] = arguments;
     const walker = document.createTreeWalker(document.querySelector(selector), NodeFilter.SHOW_TEXT);
     while (walker.nextNode()) {
@@ -151,6 +167,20 @@ class Browser:
     def event_lines(self):
         """The visible text of each line of the event list, the newest first."""
         return self.script("return [...document.querySelectorAll('#log li')].map((line) => line.innerText.replace(/\\s+/g, ' ').trim())")
+
+    def event_time(self, text):
+        """The time of the newest event with this text, in seconds since 1970."""
+        return self.script(EVENT_TIME, text)
+
+    def misfits(self):
+        return self.script(MISFITS)
+
+    def state(self):
+        """The state of the connection to the agent, such as `Live`."""
+        return self.script("return document.querySelector('#state').textContent")
+
+    def is_grey(self, selector):
+        return self.script(IS_GREY, selector)
 
     def box(self, selector, text):
         """The rectangle in which this text is drawn."""

@@ -1,5 +1,6 @@
 """Plays an agent of a large cluster: the page and the forms come from a real agent, the members are made up."""
 
+import contextlib
 import http.server
 import json
 import math
@@ -40,6 +41,10 @@ class Cluster:
         self.is_lost = False
         self.in_vain = 0
         self.proxy_error = (502, "text/html", b"<html><body>502 Bad Gateway</body></html>")
+        # How many seconds the agent's clock is ahead.
+        self.clock_offset = 0
+        # How many seconds the answer for a path takes.
+        self.delays = {}
 
     def member(self, sample, number, site):
         role = ROLES[number % len(ROLES)]
@@ -104,15 +109,21 @@ def serve(page, headers, cluster):
         def log_message(self, *_):
             pass
 
+        def date_time_string(self, _=None):
+            return super().date_time_string(time.time() + cluster.clock_offset)
+
         def reply(self, kind, body, more=(), status=200):
             self.send_response(status)
             for name, value in [("Content-Type", kind), ("Content-Length", str(len(body))), *more]:
                 self.send_header(name, value)
-            self.end_headers()
-            self.wfile.write(body)
+            # The page may be gone after a delay.
+            with contextlib.suppress(OSError):
+                self.end_headers()
+                self.wfile.write(body)
 
         def do_GET(self):
             path = self.path.split("?")[0]
+            time.sleep(cluster.delays.get(path, 0))
             if cluster.is_lost:
                 cluster.in_vain += 1
                 status, kind, body = cluster.proxy_error

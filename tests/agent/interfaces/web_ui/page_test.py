@@ -32,12 +32,24 @@ class Agent:
         self.gossip, self.rpc, self.page = gossip, rpc, f"http://{http}/"
         command = [PROGRAM, "agent", f"-node={name}", f"-bind={gossip}", f"-rpc-addr={rpc}", f"-http-addr={http}", "-profile=local"]
         command += [f"-join={join.gossip}"] if join else []
-        with open(FOLDER / f"{gossip}.log", "w") as log:
-            self.process = subprocess.Popen([*command, *args], stdout=log, stderr=log, cwd=FOLDER)
-        until(lambda: self.cli("info", check=False).returncode == 0, f"{name} answers")
+        self.name = name
+        self.command = [*command, *args]
+        self.start()
+
+    def start(self):
+        with open(FOLDER / f"{self.gossip}.log", "a") as log:
+            self.process = subprocess.Popen(self.command, stdout=log, stderr=log, cwd=FOLDER)
+        until(lambda: self.cli("info", check=False).returncode == 0, f"{self.name} answers")
 
     def cli(self, *args, check=True):
         return subprocess.run([PROGRAM, *args[:1], f"-rpc-addr={self.rpc}", *args[1:]], check=check, capture_output=True, text=True)
+
+    def serves_http(self):
+        try:
+            with urllib.request.urlopen(f"{self.page}healthz"):
+                return True
+        except OSError:
+            return False
 
     def end(self, how=signal.SIGKILL):
         if self.process.poll() is None:
@@ -207,6 +219,7 @@ class PageTest(BrowserTest):
         until(lambda: "event lines one two three" in page.events(), "the event is shown", page.events)
         page = self.open("?later")
         until(lambda: "event lines one two three" in page.events(), "a later page has the event", page.events)
+        until(lambda: "three (from " in page.events() and ") (here: no handler)" in page.events(), "it has a sender and a result", page.events)
         # The policy stops whatever would get past that.
         markup = "try { document.body.innerHTML = '<img>' } catch (error) { return error.name }"
         self.assertEqual(page.script(markup), "TypeError")
@@ -304,6 +317,39 @@ class PageTest(BrowserTest):
         until(lambda: "This agent does not answer" in page.text(), "the page says so", page.text)
         self.assertIn("short-lived", page.names(), "the page keeps what it knew")
         self.assertEqual(page.script("return document.body.className"), "lost")
+
+    def test_a_hung_agent_is_not_live_until_it_continues(self):
+        agent = Agent("hung")
+        self.addCleanup(agent.end)
+        page = self.open(agent=agent)
+        agent.cli("event", "deploy")
+        until(lambda: "event deploy" in page.events(), "the stream is open", page.events)
+        agent.process.send_signal(signal.SIGSTOP)
+        # As after a member event, a request for the members is pending.
+        page.script("wake()")
+        until(lambda: page.state() == "No answer", "the page says so", page.text, timeout=12)
+        agent.process.send_signal(signal.SIGCONT)
+        until(lambda: page.state() == "Live", "the agent is back", page.text)
+        self.assertNotIn("does not answer", page.text())
+
+    def test_a_restart_has_its_own_time_and_not_that_of_the_reconnect(self):
+        agent = Agent("restarted")
+        self.addCleanup(agent.end)
+        page = self.open(agent=agent)
+        agent.cli("event", "deploy")
+        until(lambda: "event deploy" in page.events(), "the stream is open", page.events)
+
+        page.hide()
+        agent.end()
+        earliest = time.time()
+        agent.start()
+        until(agent.serves_http, "the agent serves HTTP")
+        latest = time.time()
+        page.show()
+
+        until(lambda: "This agent was restarted" in page.events(), "the restart is listed", page.events)
+        shown = page.event_time("This agent was restarted")
+        self.assertTrue(earliest <= shown <= latest, (earliest, shown, latest))
 
     def test_troubles_of_the_agent_stand_above_all(self):
         (FOLDER / "list.tmpl").write_text("{% for m in alive %}{{ m.name }}{% endfor %}")
@@ -430,6 +476,39 @@ class LargeTest(BrowserTest):
         cluster.is_lost = False
         until(lambda: "This agent does not answer" not in page.text(), "it is back", page.text)
 
+    def test_a_slow_agent_is_still_shown(self):
+        cluster = self.cluster(5)
+        cluster.delays["/v1/self"] = 6
+        page = self.browser
+        page.open(cluster.address)
+        until(lambda: page.names() and page.state() == "Live", "the members are listed", page.text)
+
+    def test_a_slow_member_list_does_not_hold_up_the_agents_own_state(self):
+        cluster = self.cluster(5)
+        page = self.browser
+        page.open(cluster.address)
+        until(page.names, "the members are listed", page.text)
+        cluster.delays["/v1/members"] = 100
+        page.script("wake()")
+        cluster.this["checks"] = [{"name": "web", "state": "failing", "since": large_cluster.stamp(1)}]
+        until(lambda: "Check web is failing" in page.text(), "the check is shown", page.text)
+        self.assertEqual(page.state(), "Live")
+
+    def test_all_stale_data_is_grey_but_not_the_warning_about_it(self):
+        cluster = self.cluster(5)
+        site = {"name": "fra", "own": True, "members": 5, "ready": 0, "rtt": None, "silent_since": large_cluster.stamp(95)}
+        cluster.this["sites"] = {"tag": "dc", "list": [site], "misplaced": []}
+        data = ["#about", "#problems li:last-child", "#counts button", "#sites button", "#list", "#log", "#map"]
+        page = self.browser
+        page.open(cluster.address)
+        until(page.names, "the members are listed", page.text)
+        self.assertEqual([part for part in data if page.is_grey(part)], [])
+
+        cluster.is_lost = True
+        until(lambda: "This agent does not answer" in page.text(), "the page says so", page.text)
+        self.assertEqual([part for part in data if not page.is_grey(part)], [])
+        self.assertFalse(page.is_grey("#problems li") or page.is_grey("#state"))
+
     def test_a_plain_text_error_of_a_proxy_marks_the_data_as_stale(self):
         cluster = self.cluster(5)
         cluster.proxy_error = (503, "text/plain", b"no healthy upstream")
@@ -470,6 +549,33 @@ class LargeTest(BrowserTest):
             page.press(Keys.ESCAPE + query)
             self.assertEqual("".join(sorted(page.names())), names, query)
 
+    def test_a_status_in_the_filter_selects_exactly_the_members_that_have_it(self):
+        cluster = self.cluster(5, in_trouble=False)
+        a, b, c, d, e = cluster.members
+        a.update(name="a", tags={"drain": "no", "backup": "failed"})
+        b.update(name="b", ready=False, tags={"drain": "disk", "unready": "web"})
+        c.update(name="c", ready=False, tags={"drain": "no", "unready": "keepalived"})
+        d.update(name="d", ready=False, status="failed", tags={"drain": "disk", "unready": "web"})
+        e.update(name="e", ready=False, tags={"drain": "already left the rack"})
+        page = self.browser
+        page.open(cluster.address)
+        until(page.names, "the members are listed", page.text)
+        page.press("/")
+        for query, names in [
+            ("drained", "be"),
+            ("status=drained", "be"),
+            ("Ready", "a"),
+            ("alive", "a"),
+            ("unready", "bce"),
+            ("failed", "d"),
+            ("left", ""),
+            ("backup=failed", "a"),
+            ("already", "e"),
+        ]:
+            with self.subTest(query):
+                page.press(Keys.ESCAPE + query)
+                self.assertEqual("".join(sorted(page.names())), names)
+
     def test_a_drain_without_a_time_has_no_age(self):
         cluster = self.cluster(5, in_trouble=False)
         cluster.members[1].update(ready=False, since=None, tags={"drain": "disk"})
@@ -488,6 +594,45 @@ class LargeTest(BrowserTest):
             until(page.names, "the members are listed", page.text)
             self.assertLessEqual(page.box("#list", "END")["right"], page.script("return document.querySelector('#members').getBoundingClientRect().right"))
             self.assertFalse(page.script("return [...document.querySelectorAll('td.tags')].some((cell) => cell.scrollWidth > cell.clientWidth)"))
+
+    def cluster_with_long_names(self):
+        cluster = self.cluster(10)
+        for number, member in enumerate(cluster.members):
+            member["name"] = f"ip-10-0-12-{100 + number}.ec2.internal"
+        return cluster
+
+    def test_long_names_cut_nothing_off_at_any_width(self):
+        cluster = self.cluster_with_long_names()
+        cluster.members[1].update(name="ip-10-120-112-102.eu-central-1.compute.internal", addr="[2001:db8:1234:5678:9abc:def0:1234:5678]:7946")
+        cluster.members[2]["tags"].update(role="elasticsearch-data", dc="x" * 120)
+        site = {"name": "ap-southeast-2a", "own": True, "members": 300, "ready": 299, "rtt": 0.4, "silent_since": None}
+        cluster.this["sites"] = {"tag": "zone", "list": [site], "misplaced": []}
+        cluster.this["reachability"]["text"] = f"directly at {cluster.members[1]['addr']}"
+        cluster.events = cluster.past()
+        page = self.browser
+        for width in (320, 360, 721, 800, 1000, 1200, 1280):
+            page.size(width, 800)
+            for number, view in enumerate(["", "group=dc&columns=rack", "show=events"]):
+                with self.subTest(width=width, view=view):
+                    page.open(f"{cluster.address}?{width}-{number}#{view}")
+                    until(lambda: "deploy" in page.events(), "the events are listed", page.text)
+                    self.assertLessEqual(page.script("return document.documentElement.scrollWidth"), width)
+                    self.assertEqual(page.misfits(), [])
+
+    def test_tags_are_below_the_name_only_while_the_window_is_too_narrow(self):
+        page = self.browser
+        page.size(1900, 800)
+        page.open(self.cluster_with_long_names().address)
+        until(page.names, "the members are listed", page.text)
+
+        def are_below():
+            return page.box("#list td.tags", "=")["top"] >= page.box("#list td.name", "ip-")["bottom"]
+
+        self.assertFalse(are_below())
+        page.size(800, 800)
+        until(are_below, "the tags move below the name")
+        page.size(1900, 800)
+        until(lambda: not are_below(), "the tags return to their column")
 
     def test_a_member_that_was_unready_does_not_become_so(self):
         cluster = self.cluster(5, in_trouble=False)
@@ -521,6 +666,30 @@ class LargeTest(BrowserTest):
         self.assertRegex(self.show_events(drains)[0], r"2 members drained$")
         self.browser.script("document.querySelector('#log summary').click()")
         self.assertRegex(self.browser.event_lines()[1], r":(\d\d) a drained: disk .*:(?!\1)\d\d b drained: fan$")
+
+    def test_missed_events_do_not_get_the_time_of_the_reconnect(self):
+        self.assertEqual(self.show_events([{"event": "lost", "events": 7, "time": None}]), ["7 events missed"])
+
+    def test_times_get_their_date_after_midnight(self):
+        cluster = self.cluster(5, in_trouble=False)
+        noon = time.mktime((2030, 3, 14, 12, 0, 0, 0, 0, -1))
+        cluster.clock_offset = noon - time.time()
+        at = large_cluster.stamp(-cluster.clock_offset)
+        cluster.members[1].update(name="down", status="failed", ready=False, since=at)
+        cluster.this["checks"] = [{"name": "web", "state": "failing", "since": at}]
+        failures = [{"name": name, "tags": {}} for name in "ab"]
+        cluster.events = [{"event": "user", "name": "deploy", "time": at}, {"event": "member-failed", "members": failures, "time": at}]
+        page = self.browser
+        page.open(f"{cluster.address}#events=members")
+        until(lambda: "b failed" in page.events(), "the events are listed", page.events)
+        self.assertNotIn("14 Mar", page.text() + page.events())
+
+        cluster.clock_offset += 13 * 3600
+        until(lambda: page.events().count("14 Mar") == 3, "the line and both of its members have a date", page.events)
+        self.assertIn("since 14 Mar", page.text())
+        self.assertIn("14 Mar", page.row("down")["since"])
+        page.script("change({ events: 'sent' })")
+        self.assertRegex(page.events(), r"^14 Mar .*event deploy")
 
     def test_a_long_payload_is_shown_whole(self):
         payload = "x" * 400 + "END"

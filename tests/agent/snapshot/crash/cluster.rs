@@ -141,7 +141,7 @@ impl Cluster {
     }
 
     /// A name that was not used before.
-    fn name(&mut self, what: &str) -> String {
+    pub fn name(&mut self, what: &str) -> String {
         self.names += 1;
         format!("{what}{}", self.names)
     }
@@ -313,7 +313,7 @@ pub fn handler_log_path(peer: &Agent) -> PathBuf {
     peer.file("handled")
 }
 
-fn event(name: &str) -> EventRequest {
+pub fn event(name: &str) -> EventRequest {
     EventRequest {
         name: name.to_owned(),
         payload: name.as_bytes().to_vec(),

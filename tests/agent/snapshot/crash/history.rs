@@ -60,7 +60,7 @@ pub enum Observation {
     },
     /// The clocks as another program saw them.
     ClocksSeen { by: &'static str, clocks: Clocks },
-    /// `info` has answered, so the node has flushed this state, which it had before the request.
+    /// The node has accepted an event, so it has flushed this state, which it had before the request.
     Flushed {
         clocks: Clocks,
         members: BTreeMap<String, String>,
@@ -138,7 +138,7 @@ pub fn is_gone(status: &str) -> bool {
     matches!(status, "left" | "failed")
 }
 
-/// The snapshot and the next run have all that the node knew when `info` was called.
+/// The snapshot and the next run have all that the node knew before a flush.
 fn check_durability(history: &History) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut known = BTreeMap::new();

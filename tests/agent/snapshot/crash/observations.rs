@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use fyrd_agent::rpc::client::ClientError;
 use fyrd_agent::rpc::types::Member;
 
-use super::cluster::{Cluster, handler_log_path};
+use super::cluster::{Cluster, event, handler_log_path};
 use super::history::{Clocks, HandledEvent, Observation, Violation, check, is_gone};
 use super::subject::{SUBJECT, read_handled};
 use crate::support::{TIMEOUT, eventually};
@@ -23,10 +23,14 @@ impl Cluster {
         let mut handled = self.subject.handled();
         handled.retain(|handled| handled.run == Some(run));
 
+        let marker = event(&self.name("flush"));
         let mut client = self.subject.client(&self.runtime);
         let (members, clocks) = self.runtime.block_on(async {
             let members = client.members().await.expect("members");
-            (members, client.stats().await.expect("info"))
+            let clocks = client.stats().await.expect("info");
+            // An event succeeds once it is stored, and so is all earlier state.
+            client.event(marker).await.expect("an event");
+            (members, clocks)
         });
         let serf = &clocks["serf"];
         let clock = |key: &str| serf[key].parse().expect("a Lamport time");

@@ -101,7 +101,7 @@ async fn rotate_through_agent(
     };
     let surveyed = send_and_print_progress(terminal, client, start, Some(&mut notice), |_| None).await?;
     let surveyed = expect_event(RotateEvent::Surveyed, surveyed, None, options)?;
-    let survey = Survey::new(surveyed.survey, String::new(), &client.members().await?);
+    let survey = Survey::new(surveyed.survey, &client.members().await?);
     if options.new.is_none() && survey.keys.len() > 1 {
         fail_if_rotation_unfinished(client, &survey, options).await?;
     }
@@ -127,7 +127,7 @@ async fn rotate_through_agent(
         action: RotateAction::Switch,
         key: choice.new.to_text(),
         old: choice.old.iter().map(Key::to_text).collect(),
-        fallback: choice.rollback_key.as_ref().map(Key::to_text).unwrap_or_default(),
+        fallback: choice.rollback_key.as_ref().map_or_default(Key::to_text),
         ..RotateRequest::default()
     };
     let switched = send_and_print_progress(terminal, client, switch, Some(&mut notice), title).await?;
@@ -236,9 +236,9 @@ fn expect_event(
 
     let is_unsaved = !response.cannot_save.is_empty();
     let state = match (choice, response.primary) {
-        _ if response.superseded => progress::ABANDONED_ADVICE.to_owned(),
+        _ if response.cause == StopCause::Superseded => progress::ABANDONED_ADVICE.to_owned(),
         (None, _) => outcome::NOTHING_CHANGED.to_owned(),
-        _ if response.stage == RotationStage::Survey && !response.left.is_empty() => {
+        _ if response.stage == RotationStage::Survey && response.cause == StopCause::Offline => {
             outcome::NOTHING_CHANGED.to_owned()
         }
         (Some(choice), RotationPrimary::Unchanged | RotationPrimary::Restored) if is_unsaved => {
@@ -261,13 +261,6 @@ fn expect_event(
         .iter()
         .map(|(name, why)| format!("in doubt: |{name}|{why}"))
         .collect();
-    if !response.left.is_empty() {
-        return Err(RotationError::MembersLeft {
-            rows,
-            cluster_state: state,
-        });
-    }
-
     let what = match response.stage {
         _ if is_unsaved => "not every member has stored the new key",
         RotationStage::Survey if response.cause == StopCause::Refused => "some members rejected the request",
@@ -281,6 +274,12 @@ fn expect_event(
     let what = match response.cause {
         StopCause::Timeout => format!("{what} (waited for {} s)", options.step_timeout().as_secs_f64()),
         StopCause::Refused => what.to_owned(),
+        StopCause::Offline => {
+            return Err(RotationError::MembersLeft {
+                rows,
+                cluster_state: state,
+            });
+        }
         StopCause::Rival => {
             let advice = progress::CONCURRENT_ROTATION_ADVICE;
             return Err(RotationError::Other(
@@ -291,7 +290,7 @@ fn expect_event(
                 .into(),
             ));
         }
-        StopCause::Error => {
+        StopCause::Superseded | StopCause::Error => {
             return Err(RotationError::Other(
                 format!("{}.\n{state}", response.reason).into(),
             ));

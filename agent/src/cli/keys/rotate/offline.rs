@@ -22,8 +22,8 @@ use crate::rpc::types::{HostReport, HostsRequest, RotateAction};
 const MAX_FORMER_MEMBERS_SHOWN: usize = 50;
 
 /// The error if the agent has no host key.
-pub const NO_HOST_KEYS_ERROR: &str = "-offline needs host keys, and this agent has no keyring_file or cannot \
-    write to that file's directory. Rotate without -offline: first start the failed members, or remove them with \
+pub const NO_HOST_KEYS_ERROR: &str = "-offline needs host keys, and this agent has neither a snapshot nor a \
+    keyring_file, or cannot write its host key there. Rotate without -offline: first start the failed members, or remove them with \
     'fyrd force-leave NAME' and bring them back later with 'fyrd keys recover'";
 
 /// Reads the value of `-offline`; `None` if the flag is not given.

@@ -6,12 +6,12 @@ use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
 use super::{Options, RotationKeys};
-use crate::cli::keys::messages::LEFT_MEMBERS_ERROR;
 use crate::cli::keys::progress::PING_ADVICE;
 use crate::cli::keys::survey::display_name;
 use crate::cli::output::table;
 use crate::cli::{Failure, Terminal};
 use crate::rpc::client::ClientError;
+use crate::rpc::key_step::LEFT_MEMBERS_ERROR;
 use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_runtime::problem::Problem;
 

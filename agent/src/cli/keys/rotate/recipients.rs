@@ -10,7 +10,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
 
-use chrono::{NaiveDate, NaiveTime, Offset, TimeZone};
+use fyrd_runtime::host_keys::parse_day;
+use jiff::civil::Date;
+use jiff::tz::{Offset, TimeZone};
 
 use crate::cli::flags::Flags;
 use crate::cli::keys::hosts::{default_since, describe_confirmation};
@@ -59,10 +61,9 @@ impl RecipientSelection {
         }
 
         let since = match flags.string("since") {
-            Some(day) => day
-                .parse::<NaiveDate>()
-                .map(|day| first_utc_day(day, &chrono::Local).to_string())
-                .map_err(|_| {
+            Some(day) => parse_day(day)
+                .map(|day| first_utc_day(day, TimeZone::system()).to_string())
+                .ok_or_else(|| {
                     Failure::error(format!(
                         "Error: -since={day} is not a date such as {}",
                         default_since()
@@ -88,10 +89,11 @@ impl RecipientSelection {
 }
 
 /// The day in UTC on which a local day begins. Agents record only the UTC day on which they learn a host key.
-fn first_utc_day(day: NaiveDate, zone: &impl TimeZone) -> NaiveDate {
-    let midnight = day.and_time(NaiveTime::MIN);
-    let offset = zone.offset_from_utc_datetime(&midnight).fix();
-    midnight.checked_sub_offset(offset).map_or(day, |utc| utc.date())
+fn first_utc_day(day: Date, zone: TimeZone) -> Date {
+    let midnight = day.to_zoned_datetime(zone);
+    midnight.map_or(day, |midnight| {
+        Offset::UTC.to_datetime(midnight.timestamp()).date()
+    })
 }
 
 /// The hosts that get the new key, and those that do not.
@@ -596,9 +598,9 @@ mod tests {
     #[test]
     fn the_day_of_the_theft_begins_at_local_midnight() {
         for (hours, expected) in [(9, "2026-02-28"), (0, "2026-03-01"), (-8, "2026-03-01")] {
-            let zone = chrono::FixedOffset::east_opt(hours * 3600).unwrap();
+            let zone = TimeZone::fixed(Offset::constant(hours));
             assert_eq!(
-                first_utc_day("2026-03-01".parse().unwrap(), &zone).to_string(),
+                first_utc_day("2026-03-01".parse().unwrap(), zone).to_string(),
                 expected
             );
         }

@@ -52,7 +52,7 @@ pub async fn remove_if_held_back(
 
     progress::print_unconfirmed(terminal, &response.doubts, &response.silent);
     let why = match response.cause {
-        StopCause::Timeout => {
+        StopCause::Timeout | StopCause::Offline => {
             "not every member answered. Bring the missing members back or remove them with 'force-leave', \
              then run the command again; -force skips members that are not alive"
                 .to_owned()
@@ -67,7 +67,7 @@ pub async fn remove_if_held_back(
             progress::describe_concurrent_rotation(&response),
             progress::CONCURRENT_ROTATION_ADVICE
         ),
-        StopCause::Error => response.reason,
+        StopCause::Superseded | StopCause::Error => response.reason,
     };
     Err(Failure::error(format!("\n{ERROR_PREFIX}: {why}")))
 }

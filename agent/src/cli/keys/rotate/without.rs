@@ -29,6 +29,10 @@ use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse
 
 const ERROR_PREFIX: &str = "Error rotating keys";
 
+const CONFIGURED_KEY_ADVICE: &str = "On each host with a configured key, such as -encrypt, the old key still decrypts the \
+    snapshot, and 'fyrd info' shows key_warning. There, configure the key that 'fyrd keys export' prints, and restart the \
+    agent. Hosts with a keyring file need nothing.\n";
+
 /// The options from the command line.
 #[derive(Debug)]
 pub struct Options {
@@ -115,6 +119,7 @@ pub async fn rotate(
         );
     }
 
+    terminal.help(CONFIGURED_KEY_ADVICE);
     let has_key = |name: &str| name == plan.local_name || plan.live_recipients.contains(name);
     unsaved::warn_if_not_persisted_on(terminal, client, has_key).await;
     Ok(())
@@ -191,12 +196,12 @@ impl RotationRunner<'_, '_> {
             _ => "install",
         };
         let why = match response.cause {
-            _ if response.superseded => {
+            StopCause::Superseded => {
                 let why = response.reason;
                 let advice = progress::ABANDONED_ADVICE;
                 return Err(Failure::error(format!("\n{ERROR_PREFIX}: {why}.\n{advice}")));
             }
-            StopCause::Timeout | StopCause::Refused => {
+            StopCause::Timeout | StopCause::Offline | StopCause::Refused => {
                 return Err(self.unconfirmed_error(step, &response.doubts, &response.silent));
             }
             StopCause::Rival => format!(
@@ -336,9 +341,8 @@ mod tests {
     /// It does not go on to remove the old keys.
     #[test]
     fn rotation_that_stops_at_the_key_switch_reports_the_cause() {
-        let stopped = |cause, superseded| RotateResponse {
+        let stopped = |cause| RotateResponse {
             cause,
-            superseded,
             reason: "b".to_owned(),
             doubts: [("c".to_owned(), "failed".to_owned())].into(),
             ..response(RotateEvent::Stopped, RotationStage::Use)
@@ -346,7 +350,7 @@ mod tests {
 
         for (response, ending) in [
             (
-                Some(stopped(StopCause::Timeout, false)),
+                Some(stopped(StopCause::Timeout)),
                 "in doubt: c failed
                  error: Error rotating keys: not every host has confirmed the step 'use'. The hosts \
                  have both *
@@ -356,7 +360,7 @@ mod tests {
                 Some(RotateResponse {
                     doubts: [("c".to_owned(), "no answer".to_owned())].into(),
                     silent: ["c".to_owned()].into(),
-                    ..stopped(StopCause::Timeout, false)
+                    ..stopped(StopCause::Timeout)
                 }),
                 "in doubt: c no answer
                  stderr: * 'fyrd ping NAME' first*
@@ -364,13 +368,13 @@ mod tests {
                  error: Fix the errors above, *",
             ),
             (
-                Some(stopped(StopCause::Rival, false)),
+                Some(stopped(StopCause::Rival)),
                 "error: Error rotating keys: another rotation, led by b, is in progress; both may have \
                  stopped. *
                  error: Run the command again, on one host only.",
             ),
             (
-                Some(stopped(StopCause::Error, true)),
+                Some(stopped(StopCause::Superseded)),
                 "error: Error rotating keys: b.
                  error: This rotation is abandoned: *",
             ),

@@ -13,7 +13,7 @@ use super::survey::tests::{K1, K2};
 use crate::cli::{Failure, Terminal};
 use crate::rpc::codec::encode_into;
 use crate::rpc::frame::{FrameReader, MAX_REQUEST_BYTES};
-use crate::rpc::stats::{RESTARTING, Stat};
+use crate::rpc::stats::Stat;
 use crate::rpc::types::*;
 use transcript::Transcript;
 
@@ -30,7 +30,7 @@ pub struct MockAgent {
     pub rotation_responses: VecDeque<RotateResponse>,
     /// A log of the key changes and rotation steps that the command has requested.
     pub changes: Vec<String>,
-    /// The last request that has started an ordinary rotation.
+    /// The last request that has started an ordinary rotation or a `use`.
     pub start_request: RotateRequest,
     /// True if the command is to treat its output as a terminal.
     pub is_screen: bool,
@@ -38,8 +38,6 @@ pub struct MockAgent {
     pub silent: Vec<&'static str>,
     /// The members that report that a restart would lose their keys.
     pub without_storage: Vec<&'static str>,
-    /// The number of further `stats` responses in which the member "c" may be restarting.
-    pub restart_polls: u32,
     /// The agent's own keyring, for `-here`.
     pub own_keys: Vec<OwnKeyReport>,
     /// Members that are added to the list once the command has requested the end of a rotation.
@@ -168,12 +166,6 @@ impl MockAgent {
             Request::OwnKeys(_) => encode(&OwnKeysResponse {
                 keys: self.own_keys.clone(),
             }),
-            Request::Stats if self.restart_polls > 0 => {
-                self.restart_polls -= 1;
-                let mut restarting = MockAgent::default();
-                restarting.set_stat(RESTARTING, "c");
-                encode(&restarting.stats)
-            }
             Request::Stats => encode(&self.stats),
             Request::Members | Request::MembersFiltered(_) => encode(&MembersResponse {
                 members: self.members.clone(),
@@ -198,7 +190,7 @@ impl MockAgent {
                 ..
             }) => encode(&self.rotation_state),
             Request::Rotate(request) => {
-                if request.action == RotateAction::Start {
+                if matches!(request.action, RotateAction::Start | RotateAction::Use) {
                     self.start_request = request.clone();
                 }
                 if request.action == RotateAction::Finish {

@@ -1,9 +1,11 @@
 //! The complete output and requests of `install`, `use` and `remove`.
 //!
+//! The mock lacks the statistics of Fyrd's agent unless it is a `checking_agent`, so the command checks the change itself.
+//!
 //! See [`crate::cli::keys`] for the terms *held-back key*, *host key*, *recovery token* and *grant*.
 
 use super::*;
-use crate::rpc::types::OwnKeyReport;
+use crate::rpc::types::{OwnKeyReport, StepResponse};
 
 /// A cluster in which all members confirm a change, "b" loses it at a restart, and "c" has left.
 fn cluster_with_warnings() -> MockAgent {
@@ -12,6 +14,18 @@ fn cluster_with_warnings() -> MockAgent {
     agent.without_storage.push("b");
     agent.rotation_state.granted.insert("d".to_owned());
     agent.set_stat(stats::HOST_KEY, "key-of-a");
+    agent
+}
+
+/// An agent whose primary key is `K1`, and that performs a step with this result.
+fn checking_agent(step: StepResponse) -> MockAgent {
+    let mut agent = MockAgent::new();
+    agent.set_stat(stats::OFFLINE_KEY_HOLDERS, "0");
+    agent.set_stat(stats::PRIMARY_KEY, &fingerprint(K1));
+    agent.rotation_responses.push_back(RotateResponse {
+        step,
+        ..response_with_event(RotateEvent::Stepped)
+    });
     agent
 }
 
@@ -50,7 +64,6 @@ fn key_change_warns_about_members_that_could_be_locked_out() {
         .assert_is(
             "==> Changing primary key on all members...
          request: list
-         stderr: Warning: the new key cancels the pending grants of d. *
          request: use <K2>
          ==> Successfully changed primary key!
          stderr: New hosts, and containers without a volume, need this key. *
@@ -63,7 +76,7 @@ fn key_change_warns_about_members_that_could_be_locked_out() {
          request: list
          request: remove <K3>
          ==> Successfully removed key!
-         stderr: Warning: no member had the key K3 *
+         stderr: Warning: no member had the key K3, *
          stderr: These members did not answer: c (left). *
          stderr: Warning: b will lose this change at the next restart: *",
     );
@@ -72,10 +85,36 @@ fn key_change_warns_about_members_that_could_be_locked_out() {
 /// Only a new primary key cancels the grants with which offline hosts may fetch the current one.
 #[test]
 fn reselecting_the_current_primary_key_prints_no_warning_about_offline_hosts() {
-    let mut agent = cluster_with_warnings();
-    agent.keys.primary_keys = listing(&[K2]).keys;
-    let outcome = agent.run(&format!("use {K2}"));
-    assert!(outcome.is_ok && !outcome.stderr.contains("grants"), "{outcome:?}");
+    for (key, warns) in [(K1, false), (K2, true)] {
+        let mut agent = checking_agent(StepResponse::default());
+        agent.rotation_state.granted.insert("d".to_owned());
+        agent.set_stat(stats::HOST_KEY, "key-of-a");
+        let outcome = agent.run(&format!("use {key}"));
+        assert_eq!((outcome.is_ok, outcome.stderr.contains("grants")), (true, warns));
+    }
+}
+
+#[test]
+fn members_are_asked_about_their_storage_only_if_one_has_not_stored_the_change() {
+    for is_stored in [true, false] {
+        let mut agent = checking_agent(StepResponse {
+            is_stored,
+            ..StepResponse::default()
+        });
+        agent.without_storage.push("b");
+        let outcome = agent.run(&format!("use {K2}"));
+        assert_eq!(outcome.stderr.contains("b will lose this change"), !is_stored);
+    }
+}
+
+#[test]
+fn an_agent_of_an_older_version_changes_keys_only_with_force() {
+    let mut agent = MockAgent::new();
+    agent.set_stat(stats::PRIMARY_KEY, &fingerprint(K1));
+    assert!(agent.run(&format!("use {K2}")).stderr.contains("older version"));
+    assert!(agent.changes.is_empty());
+    assert!(agent.run(&format!("use -force {K2}")).is_ok);
+    assert!(agent.run(&format!("install {K3}")).is_ok);
 }
 
 /// They print the same warnings, and accept fingerprints.
@@ -96,12 +135,11 @@ fn serf_compatible_flags_behave_like_the_subcommands() {
          request: list
          request: remove <K3>
          ==> Successfully removed key!
-         stderr: Warning: no member had the key K3 *
+         stderr: Warning: no member had the key K3, *
          stderr: These members did not answer: c (left). *
          stderr: Warning: b will lose this change at the next restart: *",
     );
 
-    // The mock lists the keys in every response, so the command prints them after the change.
     let mut agent = MockAgent::new();
     agent
         .run(&format!("-use={}", fingerprint(K2)))
@@ -109,11 +147,8 @@ fn serf_compatible_flags_behave_like_the_subcommands() {
         .assert_is(
             "==> Changing primary key on all members...
          request: list
-         request: list
          request: use <K2>
-         ==> Successfully changed primary key!
-         <K1> [2/2]
-         <K2> [2/2]",
+         ==> Successfully changed primary key!",
         );
 }
 
@@ -126,7 +161,7 @@ fn key_cannot_be_removed_while_some_members_encrypt_with_it() {
         agent.run(&format!("{form}{K1}")).transcript.assert_is(
             "==> Removing key on all members...
              request: list
-             error: Error removing key: K1 * is still the primary key on 1 of 2 members*",
+             error: Error removing key: K1 is still the primary key on 1 of 2 members*",
         );
     }
     assert!(agent.run(&format!("use {K1}")).is_ok);
@@ -139,9 +174,9 @@ fn keys_use_is_refused_if_a_member_lacks_the_key() {
     agent.run(&format!("use {K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
          request: list
-         in doubt: 1 of 2 members lack key K2 *
+         in doubt: 1 of 2 members lack key K2
          stderr: A host may have joined after the new key was installed: *
-         error: Error changing primary key: cannot confirm that every member has K2 *",
+         error: Error changing primary key: cannot confirm that every member has K2; *",
     );
 }
 
@@ -152,7 +187,7 @@ fn use_flag_changes_nothing_if_a_member_lacks_the_key_unless_forced() {
     agent.run(&format!("-use={K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
          request: list
-         stderr: Nothing was changed: K2 * is missing on 1 of 2 members, * Repeat 'keys -install', *
+         stderr: Nothing was changed: K2 is missing on 1 of 2 members, * Repeat 'keys -install', *
          error: Error changing primary key: 1/2 nodes reported failure",
     );
     assert!(!agent.run(&format!("-use={}", fingerprint(K2))).is_ok);
@@ -199,10 +234,10 @@ fn refused_key_removal_names_unresponsive_members_on_stderr_if_output_is_piped()
         "==> Removing key on all members...
          request: list
          request: ping
-         in doubt: b no answer
          stderr: These members did not answer: b.
+         in doubt: b no answer
          stderr: * 'fyrd ping NAME' first*
-         error: Error removing key: cannot confirm that every member has a key other than K2 *",
+         error: Error removing key: cannot confirm that every member has a key other than K2; *",
     );
     agent.is_screen = true;
     let shown = agent.run(&format!("remove {K2}")).stderr;
@@ -259,83 +294,44 @@ fn key_change_refused_by_a_member_shows_its_error_without_a_lockout_warning() {
 }
 
 #[test]
-fn keys_use_waits_for_a_restarting_member_unless_the_force_flag_is_set() {
-    let mut agent = MockAgent::new();
-    // The command reads the statistics twice before it begins to wait.
-    agent.restart_polls = 4;
+fn keys_use_has_the_agent_wait_for_a_restarting_member_unless_it_is_forced_or_in_serfs_form() {
+    let mut agent = checking_agent(StepResponse::default());
+    agent.rotation_responses.push_front(RotateResponse {
+        doubts: [("c".to_owned(), "left".to_owned())].into(),
+        ..response_with_event(RotateEvent::Waiting)
+    });
     agent.run(&format!("use {K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
+         request: Use key=<K2>
          stderr: Waiting for members that may be restarting: c
          stderr: Each member that has left gets up to 120 s to return. *force-leave -prune NAME' ends the wait.
-         request: list
-         request: use <K2>
          ==> Successfully changed primary key!
          stderr: New hosts, and containers without a volume, need this key. *",
     );
-    agent.restart_polls = 4;
-    assert!(!agent.run(&format!("use -force {K2}")).stderr.contains("Waiting"));
+
+    for (form, waits) in [("use ", true), ("use -force ", false), ("-use=", false)] {
+        let mut agent = checking_agent(StepResponse::default());
+        assert!(agent.run(&format!("{form}{K2}")).is_ok);
+        assert_eq!(agent.start_request.timeout > 0, waits, "{form}");
+    }
 }
 
-/// It then switches to the cluster's key, and rejoins.
+/// Other hosts that have missed it may refuse the key.
 #[test]
-fn host_that_missed_a_rotation_skips_lockout_checks_only_in_a_minority() {
-    let mut agent = MockAgent::new();
-    agent.set_stat(stats::MISSED_KEY, &fingerprint(K2));
-    agent.set_stat(stats::MISSED_KEY_AT, "address-of-b");
-    agent.run(&format!("use {K2}")).transcript.assert_is(
-        "==> Changing primary key on all members...
-         request: list
-         request: list
-         request: use <K2>
-         ==> Successfully changed primary key!
-         stderr: New hosts, and containers without a volume, need this key. *",
-    );
-
-    agent.silent.push("b");
-    agent.keys.num_resp = 1;
-    agent
-        .run(&format!("use {}", fingerprint(K2)))
-        .transcript
-        .assert_is(
-            "==> Changing primary key on all members...
-         request: list
-         request: ping
-         stderr: These members did not answer: b.
-         stderr: * 'fyrd ping NAME' first*
-         stderr: This host seems to have missed a rotation, *
-         request: use <K2>
-         request: ping
-         stderr: These members did not answer: b. They are locked out *
-         stderr: * 'fyrd ping NAME' first*
-         request: join address-of-b
-         error: Error changing primary key: not all members have confirmed",
+fn a_host_that_has_missed_a_rotation_rejoins_after_its_switch_even_if_the_step_fails() {
+    for error in ["", "1/2 nodes reported failure"] {
+        let mut agent = checking_agent(StepResponse {
+            rejoin: "address-of-b".to_owned(),
+            error: error.to_owned(),
+            ..StepResponse::default()
+        });
+        let outcome = agent.run(&format!("use {K2}"));
+        assert_eq!(outcome.is_ok, error.is_empty());
+        assert!(
+            format!("{:?}", outcome.transcript).contains("join address-of-b"),
+            "{outcome:?}"
         );
-
-    agent.members[1] = member("b", "failed");
-    agent.keys.num_nodes = 1;
-    agent.run(&format!("use {K2}")).transcript.assert_is(
-        "==> Changing primary key on all members...
-         request: list
-         stderr: These members did not answer: b (failed).
-         stderr: This host seems to have missed a rotation, *
-         request: use <K2>
-         request: join address-of-b
-         ==> Successfully changed primary key!
-         stderr: This host still accepts the old key. *",
-    );
-    agent.changes.clear();
-    assert!(!agent.run(&format!("use {K1}")).is_ok);
-    assert!(agent.changes.is_empty(), "no other key skips the lockout check");
-
-    agent.members.pop();
-    agent.run(&format!("use {K2}")).transcript.assert_is(
-        "==> Changing primary key on all members...
-         request: list
-         request: use <K2>
-         request: join address-of-b
-         ==> Successfully changed primary key!
-         stderr: This host still accepts the old key. *",
-    );
+    }
 }
 
 #[test]
@@ -413,12 +409,11 @@ fn key_change_with_the_here_flag_prints_the_local_keyring() {
 }
 
 #[test]
-fn search_for_unresponsive_members_ignores_records_of_an_earlier_ping() {
+fn only_members_that_ack_no_ping_are_named_as_unresponsive() {
     let mut agent = MockAgent::new();
-    agent.set_stat(stats::MISSED_KEY, &fingerprint(K2));
     agent.keys.num_resp = 1;
-    // The command pings before and after the switch, and both members ack each time.
-    let outcome = agent.run(&format!("use {K2}"));
+    // Both members ack the ping.
+    let outcome = agent.run(&format!("use -force {K2}"));
     assert!(!outcome.stderr.contains("did not answer"), "{outcome:?}");
 
     agent.silent = vec!["a", "b"];

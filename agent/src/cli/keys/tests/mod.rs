@@ -95,24 +95,6 @@ fn removing_the_key_of_an_unfinished_rotation_cancels_that_rotation() {
     }
 }
 
-/// Only `keys use` may skip the lockout checks on such a host.
-#[test]
-fn key_removal_is_refused_on_an_isolated_host_that_missed_a_rotation() {
-    let mut agent = MockAgent::new();
-    agent.set_stat(stats::MISSED_KEY, &fingerprint(K2));
-    agent.keys.num_resp = 1;
-    assert!(!agent.run(&format!("remove {K2}")).is_ok);
-    assert!(agent.changes.is_empty());
-}
-
-#[test]
-fn keys_use_waits_for_a_restarting_member_only_until_the_timeout() {
-    let mut agent = MockAgent::new();
-    agent.set_stat(stats::RESTARTING, "c");
-    assert!(agent.run(&format!("use -timeout=1ms {K2}")).is_ok);
-    assert_eq!(agent.changes, ["use-key"]);
-}
-
 #[test]
 fn failed_command_warns_of_lockout_only_after_a_partial_primary_key_change() {
     for (flag, answers, refusals, warns) in [

@@ -267,9 +267,8 @@ fn stopped_rotation_gives_advice_specific_to_the_cause() {
         ..stopped(StopCause::Timeout)
     };
     let superseded = RotateResponse {
-        superseded: true,
         reason: "the keyring has changed".to_owned(),
-        ..stopped(StopCause::Error)
+        ..stopped(StopCause::Superseded)
     };
 
     for (response, ending) in [

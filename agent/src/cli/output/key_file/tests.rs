@@ -1,5 +1,6 @@
 //! The cases that need no second user. Those that do are in tests/agent/keys/key_files.rs.
 
+use std::assert_matches;
 use std::sync::Barrier;
 
 use tempfile::TempDir;
@@ -100,7 +101,7 @@ fn an_update_keeps_the_format_of_the_file() {
 fn an_update_destroys_no_keyring() {
     let content = format!("{OLD}\n{NEW}\n");
     let (_directory, path) = file_with(Some(&content));
-    assert!(matches!(update(&path, &new_key()), Err(KeyFileError::Keyring(2))));
+    assert_matches!(update(&path, &new_key()), Err(KeyFileError::Keyring(2)));
     assert_eq!(read(&path), content);
 }
 
@@ -113,14 +114,8 @@ fn other_content_is_an_error_and_stays() {
         " ".repeat(MAX_FILE_LEN as usize) + "notes",
     ] {
         let (_directory, path) = file_with(Some(&content));
-        assert!(matches!(
-            create(&path, &new_key()),
-            Err(KeyFileError::OtherContent)
-        ));
-        assert!(matches!(
-            update(&path, &new_key()),
-            Err(KeyFileError::OtherContent)
-        ));
+        assert_matches!(create(&path, &new_key()), Err(KeyFileError::OtherContent));
+        assert_matches!(update(&path, &new_key()), Err(KeyFileError::OtherContent));
         assert!(read(&path) == content);
     }
 }
@@ -128,14 +123,11 @@ fn other_content_is_an_error_and_stays() {
 #[test]
 fn a_directory_is_neither_replaced_nor_created() {
     let (directory, path) = file_with(None);
-    assert!(matches!(
+    assert_matches!(
         create(directory.path(), &new_key()),
         Err(KeyFileError::NotRegular)
-    ));
-    assert!(matches!(
-        create(&path.join("key"), &new_key()),
-        Err(KeyFileError::Io(_))
-    ));
+    );
+    assert_matches!(create(&path.join("key"), &new_key()), Err(KeyFileError::Io(_)));
 }
 
 #[cfg(unix)]
@@ -169,10 +161,7 @@ mod on_unix {
         assert_private_with_new_key(&at("a/b/target"));
 
         symlink("loop", at("loop")).unwrap();
-        assert!(matches!(
-            create(&at("loop"), &new_key()),
-            Err(KeyFileError::Io(_))
-        ));
+        assert_matches!(create(&at("loop"), &new_key()), Err(KeyFileError::Io(_)));
     }
 
     #[cfg(target_os = "linux")]

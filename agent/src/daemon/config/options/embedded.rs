@@ -99,7 +99,7 @@ impl EmbeddedSetting {
 
     /// The reason not to start, for an agent without a key.
     pub(crate) fn error_without_key(&self) -> Option<String> {
-        matches!(self.kind, Kind::Key | Kind::KeyFile).then(|| {
+        (self.kind != Kind::KeyFileInCommand).then(|| {
             format!(
                 "Refusing to run without encryption: {}. {}. {PLAINTEXT_ADVICE}",
                 self.describe(),
@@ -110,16 +110,13 @@ impl EmbeddedSetting {
 
     /// The warning for an agent without a key, if the setting does not prevent its start.
     pub(crate) fn warning_without_key(&self) -> Option<String> {
-        let consequence = match self.kind {
-            Kind::Key | Kind::KeyFile => return None,
-            Kind::KeyFileInCommand => "It is passed to the command, and does not encrypt gossip",
-            Kind::Config => "That configuration is ignored, and so is any encryption key in it",
-        };
-        Some(format!(
-            "Warning: {}. {consequence}. {}",
-            self.describe(),
-            self.advice()
-        ))
+        (self.kind == Kind::KeyFileInCommand).then(|| {
+            format!(
+                "Warning: {}. It is passed to the command, and does not encrypt gossip. {}",
+                self.describe(),
+                self.advice()
+            )
+        })
     }
 
     /// The warning for an agent that has a key, if the setting exposes one.

@@ -20,15 +20,21 @@ pub(super) async fn listen_for_rpc(setup: &Setup) -> Result<Listener, Problem> {
         None => listen_for_rpc_on_tcp(&options.rpc_addr).await?,
     };
 
-    if admin_socket::depends_on_user(options, setup.driver.endpoint.keyring.is_some())
-        && let Err(error) = listener.look_up_users()
+    let is_encrypted = setup.driver.endpoint.keyring.is_some();
+    if admin_socket::depends_on_user(options, is_encrypted)
+        && let Err(error) = listener.check_users()
     {
         warn!(target: "agent.ipc", "{}", admin_socket::failed_lookup_warning(&error));
     }
-    match admin_socket::socket_path(options) {
-        Some(path) => listener.with_admin_socket(&path),
-        None => Ok(listener),
+
+    if let Some(path) = admin_socket::socket_path(options) {
+        return listener.with_admin_socket(&path);
     }
+    #[cfg(unix)]
+    if is_encrypted && let Err(error) = listener.open_private_socket() {
+        warn!(target: "agent.ipc", "Serving RPC only over TCP, without the private socket: {error}");
+    }
+    Ok(listener)
 }
 
 async fn listen_for_rpc_on_tcp(text: &str) -> Result<Listener, Problem> {

@@ -28,10 +28,10 @@ use crate::daemon::servers::dns::DnsListener;
 use crate::daemon::servers::http::HttpListener;
 use crate::daemon::setup::Setup;
 use crate::daemon::setup::own_address::{self, AddressWaiter};
-use crate::daemon::setup::snapshot::{self, Plan};
+use crate::daemon::setup::snapshot::{self, Placement, Predecessor, SnapshotPlan};
 use crate::daemon::status::silent_sites;
-use crate::daemon::{Agent, telemetry};
-use crate::events::directory::HandlerDirectory;
+use crate::daemon::{Agent, required_handlers, telemetry};
+use crate::events::directory::{HandlerDirectory, wait_for_emptied_files};
 use crate::go;
 use crate::listen::Listener;
 use crate::rpc::server;
@@ -101,25 +101,31 @@ async fn open_components(
     signals: &mut Signals,
     console: &Console,
 ) -> Result<Option<OpenedComponents>, Problem> {
-    let plan = Plan::make(setup).map_err(|problem| problem.about("Failed to start the Serf agent"))?;
-    setup.snapshot = plan.current_path().map(Into::into);
-    tokio::select! {
+    let placement = tokio::select! {
         biased;
-        () = predecessor::wait_for_exit(setup) => {}
+        placement = place_snapshot(setup) => placement?,
         () = signals.wait_for_stop(|| reload.request()) => return Ok(None),
-    }
+    };
 
     crate::daemon::servers::admin_socket::export_address(&setup.options);
-    let placement = plan.apply(setup).map_err(snapshot_error)?;
-    setup.snapshot.clone_from(&placement.path);
     let config = setup
         .snapshot
         .as_deref()
         .map(|path| snapshot::config(setup, path));
-    let mut snapshot = PendingSnapshot::prepare(config).map_err(snapshot_error)?;
+    let mut snapshot = PendingSnapshot::prepare(config).map_err(|error| explain_lock(error, setup))?;
     let Some(checks) = first_checks::start(setup, signals, || reload.request()).await? else {
         return Ok(None);
     };
+
+    if !setup.options.handler_dir.is_empty() {
+        tokio::select! {
+            () = wait_for_emptied_files(setup.options.handler_dir.as_ref()) => {}
+            () = signals.wait_for_stop(|| reload.request()) => {
+                checks.finish().await;
+                return Ok(None);
+            }
+        }
+    }
 
     // The address to announce is chosen first, so that no socket is opened if there is none.
     let chosen = own_address::choose(setup, || snapshot.find_members_to_rejoin());
@@ -150,7 +156,7 @@ async fn open_components(
         instance.handle.key_store().refuse_new_keys(refusal);
     }
 
-    let agent = create_agent(setup, &instance, has_keys, checks, console)?;
+    let agent = create_agent(setup, &instance, &rpc, has_keys, checks, console)?;
     Ok(Some(OpenedComponents {
         agent,
         instance,
@@ -162,11 +168,41 @@ async fn open_components(
     }))
 }
 
+/// Finds, creates or moves the snapshot, once a previous agent has exited.
+async fn place_snapshot(setup: &mut Setup) -> Result<Placement, Problem> {
+    let make_plan = |setup: &Setup, predecessor| {
+        SnapshotPlan::make(setup, predecessor)
+            .map_err(|problem| problem.about("Failed to start the Serf agent"))
+    };
+    let mut plan = make_plan(setup, Predecessor::MayRun)?;
+    setup.snapshot = plan.current_path().map(Into::into);
+    if predecessor::wait_for_exit(setup).await {
+        plan = make_plan(setup, Predecessor::Gone)?;
+    }
+    if plan.finish_interrupted_move().map_err(snapshot_error)? {
+        plan = make_plan(setup, Predecessor::Gone)?;
+    }
+
+    plan.confirm_key(setup).await;
+    plan.apply(setup).map_err(snapshot_error)
+}
+
+/// Adds advice if another agent is using the default snapshot.
+fn explain_lock(error: OpenError, setup: &Setup) -> Problem {
+    if !matches!(error, OpenError::InUse { .. }) || setup.options.has_snapshot_setting() {
+        return snapshot_error(error);
+    }
+    snapshot_error(format_args!(
+        "{error}. If this is the same agent, stop that one first. For another agent, choose another -node, or set \
+         -snapshot=NEW_DIR"
+    ))
+}
+
 fn node_error(problem: Problem) -> Problem {
     problem.about("Failed to start the Serf agent: Error creating Serf")
 }
 
-fn snapshot_error(error: OpenError) -> Problem {
+fn snapshot_error(error: impl std::fmt::Display) -> Problem {
     node_error(format!("Failed to setup snapshot: failed to open snapshot: {error}").into())
 }
 
@@ -290,6 +326,10 @@ async fn finish_start(
     spawn_local(supervise(
         "the event handlers",
         event_loop::report_readiness(running.agent.clone()),
+    ));
+    spawn_local(supervise(
+        "the required handlers",
+        required_handlers::publish(running.agent.clone()),
     ));
     spawn_local(supervise(
         "the log summaries",

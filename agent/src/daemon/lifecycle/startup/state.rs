@@ -12,6 +12,7 @@ use crate::daemon::setup::Setup;
 use crate::daemon::tags::OwnTags;
 use crate::daemon::{Agent, AgentState, telemetry};
 use crate::events::handlers::Handlers;
+use crate::listen::Listener;
 use crate::rpc::server;
 use fyrd_core::endpoint::NatMode;
 use fyrd_runtime::clock;
@@ -21,6 +22,7 @@ use fyrd_runtime::problem::Problem;
 pub(super) fn create_agent(
     setup: &mut Setup,
     instance: &Instance,
+    rpc: &Listener,
     has_keys: bool,
     checks: Checks,
     console: &Console,
@@ -29,7 +31,7 @@ pub(super) fn create_agent(
     let driver = &instance.handle;
     let watch = setup.driver.restored.watch.clone();
 
-    let token = admin_socket::socket_path(options).map(|_| admin_socket::generate_handlers_token());
+    let token = admin_socket::handlers_need_token(options, rpc).then(admin_socket::generate_handlers_token);
     let token = token.transpose()?;
     let handlers = Handlers::new(driver.clone(), setup.node().name.clone(), token.clone());
     handlers.replace_configured(

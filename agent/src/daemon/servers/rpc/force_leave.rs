@@ -1,5 +1,6 @@
 //! `force-leave -failed-for`: marks all members as left that have been failed for some time.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +29,19 @@ pub(super) async fn force_leave_failed_members(
         let listed = failed.filter_map(|member| node.since(&member.name).map(|since| (member, since)));
         let all = listed.chain(node.inherited_failures());
         let old = all.filter(|(_, since)| now.since(*since) >= age);
-        old.map(|(member, _)| Arc::clone(&member.name)).collect()
+        let names = old.map(|(member, _)| Arc::clone(&member.name));
+
+        // A host that is no longer listed still blocks a new primary key.
+        let remembered: BTreeSet<_> = node
+            .unlisted_members()
+            .iter()
+            .map(|member| Arc::clone(&member.name))
+            .collect();
+        let holders = node.absent_key_holders().into_iter();
+        let unlisted = holders
+            .filter(|holder| node.status_of(&holder.name).is_none() && !remembered.contains(&holder.name));
+        let old = unlisted.filter(|holder| now.since(holder.since) >= age);
+        names.chain(old.map(|holder| holder.name)).collect()
     };
 
     let mut names = agent.0.driver.read(failed).await.map_err(|_| SHUTDOWN_ERROR)?;

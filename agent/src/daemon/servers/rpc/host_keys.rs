@@ -36,7 +36,7 @@ impl Purpose {
                 "To lock out a stolen host without them, start with 'fyrd keys install -here' (see 'fyrd keys -help')"
             }
             Purpose::Recovery => OTHER_KEY_ADVICE,
-            Purpose::Management => "To get them, see docs/key-recovery.md#switch-to-a-keyring-file",
+            Purpose::Management => "To get them, see docs/key-recovery.md#host-keys",
         }
     }
 }
@@ -44,8 +44,8 @@ impl Purpose {
 pub(super) fn require(agent: &Agent, purpose: Purpose) -> Result<&Arc<HostKeys>, Problem> {
     agent.0.host_keys.as_ref().ok_or_else(|| {
         Problem::from(format!(
-            "This agent keeps no host keys, because it has no keyring_file or cannot write to that file's \
-             directory. {}",
+            "This agent keeps no host keys, because it has neither a snapshot nor a keyring_file, or cannot write \
+             its host key there. {}",
             purpose.advice()
         ))
     })
@@ -90,7 +90,7 @@ pub(super) async fn handle_request(
             confirmed_by,
             confirmed_on,
             day: host.day,
-            fingerprint: host.key.map(|key| key.fingerprint()).unwrap_or_default(),
+            fingerprint: host.key.map_or_default(|key| key.fingerprint()),
             has_left: host.has_left,
             is_own: host.is_own,
             is_usable: host.is_own || usable.contains_key(&host.name),

@@ -2,6 +2,7 @@
 
 mod force_leave;
 mod host_keys;
+mod key_steps;
 mod ping;
 mod rotation;
 
@@ -17,17 +18,19 @@ use crate::daemon::status::{member_reports, stats};
 use crate::daemon::{Agent, SHUTDOWN_ERROR, command_result, encryption};
 use crate::events::hub::Subscription;
 use crate::go;
+use crate::results::Follower;
 use crate::rpc::server::{Backend, EventOutcome, Groups, Limits, LogTap, RespondError};
 use crate::rpc::types::{
-    HandlerReport, HostsRequest, HostsResponse, MemberReport, PingRequest, PingResult, RotateRequest,
-    RotateResponse, RotateWithoutResponse, SiteReport,
+    EventResultsRequest, EventResultsResponse, HandlerReport, HostsRequest, HostsResponse, KeyResponse,
+    ListedEvent, MemberReport, PingRequest, PingResult, RotateRequest, RotateResponse, RotateWithoutResponse,
+    SiteReport,
 };
 use crate::secret::Secret;
 use crate::status::format_timestamp;
 use fyrd_core::node::{Node, Site};
 use fyrd_core::rotation::Change;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
-use fyrd_core::serf::{Answer, Command, KeyReport, Member, PAST_DEADLINE, QueryKey, QueryParams, Tags};
+use fyrd_core::serf::{Answer, Command, Member, PAST_DEADLINE, QueryKey, QueryParams, Tags};
 use fyrd_core::swim::measures::Tally;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_keys::Key;
@@ -99,8 +102,7 @@ impl Backend for Agent {
         let handlers = handlers.into_iter().map(|(handler, error)| HandlerReport {
             mistake: error.unwrap_or_default(),
             last_failure: (self.0.handlers.last_failure(&handler))
-                .map(|(at, reason)| format!("{}: {reason}", format_timestamp(at)))
-                .unwrap_or_default(),
+                .map_or_default(|(at, reason)| format!("{}: {reason}", format_timestamp(at))),
             on: handler.format_filters(),
             only: handler.conditions.to_string(),
             about: handler.about,
@@ -199,6 +201,38 @@ impl Backend for Agent {
         })
     }
 
+    async fn list_events(&self) -> Result<Vec<ListedEvent>, Problem> {
+        self.reporter()
+            .list()
+            .await
+            .map_err(|Stopped| SHUTDOWN_ERROR.into())
+    }
+
+    async fn event_results(
+        &self,
+        slot: &mut Option<Follower>,
+        request: EventResultsRequest,
+    ) -> Result<EventResultsResponse, Problem> {
+        let new_follower = || Follower::new(self.reporter(), &self.0.name, &self.0.profile, request.wait);
+        let selected = if let Some(event) = request.send {
+            let accepted = self.user_event(event.name.clone(), event.payload.clone(), event.coalesce);
+            accepted.await.await?;
+            slot.insert(new_follower())
+                .select_own(event.name, event.payload)
+                .await
+        } else if let Some(wanted) = &request.event {
+            slot.insert(new_follower()).select(wanted).await
+        } else {
+            Ok(())
+        };
+        selected.map_err(|Stopped| SHUTDOWN_ERROR)?;
+
+        let follower = slot
+            .as_mut()
+            .ok_or("The first event-results request of a connection needs Event or Send")?;
+        follower.next().await.map_err(|Stopped| SHUTDOWN_ERROR.into())
+    }
+
     fn events(&self, capacity: usize) -> Subscription {
         self.0.event_hub.subscribe(capacity)
     }
@@ -224,19 +258,8 @@ impl Backend for Agent {
         }
     }
 
-    async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Problem> {
-        let what = match op {
-            KeyOp::Install => "key installation",
-            KeyOp::Use => "primary key change",
-            KeyOp::Remove => "key removal",
-            KeyOp::List => "key listing",
-        };
-        info!(target: "agent", "Initiating {what}");
-        match self.0.driver.command(Command::Keys { op, key }).await {
-            Ok(Answer::Keys(report)) => Ok(report),
-            Ok(Answer::Failed(reason)) => Err(reason.into()),
-            Ok(_) | Err(Stopped) => Err(SHUTDOWN_ERROR.into()),
-        }
+    async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<(KeyResponse, String), Problem> {
+        key_steps::run_for_serf_client(self, op, key).await
     }
 
     async fn own_keys(&self, change: Option<Change>) -> Result<Vec<LocalKey>, Problem> {

@@ -12,14 +12,14 @@ use fyrd_keys::{Cipher, Key};
 use tracing::info;
 
 use super::host_keys::{self, Purpose};
+use super::key_steps;
 use crate::daemon::Agent;
 use crate::rpc::server::key_response;
 use crate::rpc::types::{
     RotateAction, RotateEvent, RotateRequest, RotateResponse, RotateWithoutResponse, RotationPrimary,
     RotationStage, StopCause,
 };
-use fyrd_core::node::Node;
-use fyrd_core::rotation::{Cause, Command, Doubt, Doubts, Plan, Primary, Progress, Stage, Stop};
+use fyrd_core::rotation::{Cause, Command, Doubt, Doubts, Plan, Primary, Progress, Stage, Stop, Verb};
 use fyrd_runtime::host_keys::lead::{ExclusiveOptions, Rotation};
 use fyrd_runtime::host_keys::{Exclusion, recovery_token};
 use fyrd_runtime::problem::Problem;
@@ -95,6 +95,17 @@ pub(super) async fn rotate(
             *slot = Some(Rotation::start(driver, hosts, plan, timeout).await?);
             None
         }
+        action @ (RotateAction::Install | RotateAction::Use | RotateAction::Remove) => {
+            let verb = match action {
+                RotateAction::Install => Verb::Install,
+                RotateAction::Use => Verb::Use,
+                _ => Verb::Remove,
+            };
+            let plan = Plan::Single(key_steps::requested_step(verb, &request)?);
+            *slot = None;
+            *slot = Some(Rotation::start(driver, hosts, plan, timeout).await?);
+            None
+        }
         RotateAction::Switch => {
             let old: Result<Vec<Key>, _> = request.old.iter().map(|text| Key::parse(text)).collect();
             let fallback = Some(&request.fallback).filter(|text| !text.is_empty());
@@ -124,11 +135,14 @@ pub(super) async fn rotate(
         rotation.command(command).await?;
     }
 
-    let mut response = rotation
-        .progress(PROGRESS_TIMEOUT)
-        .await?
-        .map(progress_response)
-        .unwrap_or_default();
+    let mut response = match (rotation.progress(PROGRESS_TIMEOUT).await?, rotation.single_step()) {
+        (Some(Progress::Stepped(result)), Some(step)) => RotateResponse {
+            event: RotateEvent::Stepped,
+            step: key_steps::describe(step, result),
+            ..RotateResponse::default()
+        },
+        (progress, _) => progress.map_or_default(progress_response),
+    };
     response.rejoin_wait = rejoin_wait;
     if let (RotateEvent::Done, Ok(leading)) = (response.event, rotation.new_key()) {
         response.key = leading.key.to_text();
@@ -158,12 +172,9 @@ pub(super) async fn create_recovery_tokens(
 }
 
 async fn inspect_member_keys(agent: &Agent) -> RotateResponse {
-    let driver = &agent.0.driver;
-    let reports = KeyringReports::collect(driver).await;
-    let left = |node: &Node| node.left_without_exemption().map(ToString::to_string).collect();
+    let reports = KeyringReports::collect(&agent.0.driver).await;
     RotateResponse {
         cannot_save: reports.cannot_save,
-        left: driver.read(left).await.unwrap_or_default(),
         newest: reports.newest,
         unsaved: reports.unsaved,
         ..RotateResponse::default()
@@ -213,7 +224,7 @@ fn set_stage(response: &mut RotateResponse, stage: Stage) {
         Stage::Install => RotationStage::Install,
         Stage::Use => RotationStage::Use,
         Stage::Remove(key) => {
-            response.removes = key.map(|key| key.to_string()).unwrap_or_default();
+            response.removes = key.map_or_default(|key| key.to_string());
             RotationStage::Remove
         }
         Stage::Withdraw => RotationStage::Withdraw,
@@ -226,15 +237,12 @@ fn set_stop_details(response: &mut RotateResponse, stop: Stop) {
         set_stage(response, stage);
     }
 
-    response.superseded = stop.cause == Cause::Superseded;
-    if stop.cause == Cause::MembersLeft {
-        response.left = stop.doubts.keys().cloned().collect();
-    }
     (response.cause, response.reason) = match stop.cause {
-        Cause::Timeout | Cause::MembersLeft => (StopCause::Timeout, String::new()),
+        Cause::Timeout => (StopCause::Timeout, String::new()),
+        Cause::MembersLeft => (StopCause::Offline, String::new()),
         Cause::Refused => (StopCause::Refused, String::new()),
         Cause::Rival(leader) => (StopCause::Rival, leader),
-        Cause::Superseded => (StopCause::Error, SUPERSEDED_REASON.to_owned()),
+        Cause::Superseded => (StopCause::Superseded, SUPERSEDED_REASON.to_owned()),
         Cause::Invalid(reason) => (StopCause::Error, reason),
         _ => (
             StopCause::Error,

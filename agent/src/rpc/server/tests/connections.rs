@@ -233,7 +233,8 @@ async fn a_client_over_the_connection_limit_gets_an_error_in_reply_to_its_handsh
         writer: Box::new(writer),
         peer: "p".to_owned(),
         source: "p".to_owned(),
-        origin: crate::listen::Origin::SoleSocket,
+        origin: crate::listen::Origin::Main,
+        user: None,
     };
 
     let asking = async {

@@ -2,6 +2,8 @@
 //!
 //! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key* and *withdrawal*.
 
+use std::assert_matches;
+
 use super::*;
 
 /// A cluster in an exclusive rotation that is paused after all hosts have switched to the new key.
@@ -150,7 +152,7 @@ fn a_note_for_the_hosts_above_the_size_limit_stops_the_rotation() {
     assert_eq!(*cluster.last_progress(), Progress::Switched);
     assert_eq!(cluster.b.requests, ["order"]);
     cluster.command(Command::Store(vec![String::new(), "x".repeat(NOTE_MAX + 1)]), 300);
-    assert!(matches!(cluster.expect_stopped().cause, Cause::Invalid(_)));
+    assert_matches!(cluster.expect_stopped().cause, Cause::Invalid(_));
 }
 
 #[test]
@@ -241,10 +243,7 @@ fn undoing_a_rotation_does_not_wait_for_a_member_that_just_left() {
     let mut cluster = Cluster::new();
     cluster.a.receive_dead("b", "b");
     withdraw(&mut cluster);
-    assert!(matches!(
-        cluster.last_progress(),
-        Progress::Done { members: 2, .. }
-    ));
+    assert_matches!(cluster.last_progress(), Progress::Done { members: 2, .. });
 }
 
 #[test]
@@ -275,8 +274,9 @@ fn a_key_change_during_lease_release_does_not_fail_a_finished_rotation() {
     assert_eq!(*cluster.last_progress(), Progress::Began(Stage::Withdraw));
     replace_leaders_key(&mut cluster);
     cluster.run(10);
-    assert!(
-        matches!(cluster.last_progress(), Progress::Done { .. }),
+    assert_matches!(
+        cluster.last_progress(),
+        Progress::Done { .. },
         "{:?}",
         cluster.last_progress()
     );

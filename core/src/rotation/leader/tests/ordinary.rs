@@ -1,5 +1,7 @@
 //! Tests of ordinary rotations, which use Serf's key queries.
 
+use std::assert_matches;
+
 use super::*;
 use crate::node::CommandId;
 use crate::serf::{self, QueryUpdateKind};
@@ -8,7 +10,7 @@ use crate::serf::{self, QueryUpdateKind};
 fn surveyed_cluster(seconds: u64) -> Cluster {
     let mut cluster = Cluster::new();
     cluster.start(ordinary_plan(), seconds);
-    assert!(matches!(cluster.last_progress(), Progress::Surveyed(_)));
+    assert_matches!(cluster.last_progress(), Progress::Surveyed(_));
     cluster
 }
 
@@ -56,7 +58,7 @@ fn the_leader_installs_the_new_key_first_and_switches_to_it_last() {
 fn a_paused_rotation_releases_its_leases_after_a_minute() {
     let mut cluster = surveyed_cluster(10);
     cluster.run(58_000);
-    assert!(matches!(cluster.last_progress(), Progress::Surveyed(_)));
+    assert_matches!(cluster.last_progress(), Progress::Surveyed(_));
     assert_eq!(cluster.b.requests, ["list"; 12]);
     cluster.run(3000);
     assert_eq!(cluster.expect_stopped().cause, Cause::Cancelled);
@@ -130,7 +132,7 @@ fn a_stopped_rotation_tries_to_release_the_lease_of_an_unresponsive_member() {
     cluster.b.is_unreachable = true;
     cluster.start(ordinary_plan(), 4);
     cluster.run(4200);
-    assert!(matches!(cluster.last_progress(), Progress::Waiting(_)));
+    assert_matches!(cluster.last_progress(), Progress::Waiting(_));
     cluster.b.is_unreachable = false;
     cluster.run(1000);
     assert_eq!(cluster.expect_stopped().cause, Cause::Timeout);
@@ -396,8 +398,9 @@ fn only_a_leave_in_the_first_minute_delays_a_rotation_with_a_short_timeout() {
         cluster.command(Command::Finish, 4000);
         assert_eq!(cluster.c.keys().contains(&OLD), waits, "{pause}");
         cluster.run(3000);
-        assert!(
-            matches!(cluster.last_progress(), Progress::Done { members: 2, .. }),
+        assert_matches!(
+            cluster.last_progress(),
+            Progress::Done { members: 2, .. },
             "{pause}"
         );
     }
@@ -752,7 +755,7 @@ fn a_member_on_the_skip_list_leaves_the_rotation_when_it_fails() {
     cluster.start(plan, 10);
     cluster.a.receive_dead("b", "c");
     cluster.run(300);
-    assert!(matches!(cluster.last_progress(), Progress::Surveyed(report) if report.nodes == 2));
+    assert_matches!(cluster.last_progress(), Progress::Surveyed(report) if report.nodes == 2);
     assert!(cluster.a.manager.leader.unwrap().in_flight.is_empty());
 }
 

@@ -349,7 +349,7 @@ fn beside_old_versions_the_floor_suffices_and_stamps_wait_for_a_new_peer() {
         OLD_CLUSTER.merge_into(&mut node);
         assert_eq!(offer(&mut node, 6, "a", 1), [true, true]);
         assert_eq!(offer(&mut node, 2, "", 0), [false, keeps_all]);
-        let handled = [(); 2].map(|()| offer(&mut node, 3, "a", TIME)[0]);
+        let handled = [(); 2].map(|()| offer(&mut node, 3, "a", TIME + 100)[0]);
         assert_eq!(handled, [true, false], "the sender's stamp shows that it is new");
         node.serf.user_event("own", b"", false).unwrap();
         assert!(last_gossiped(&mut node).stamp > TIME);

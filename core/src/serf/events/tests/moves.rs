@@ -37,6 +37,7 @@ const UNSTAMPED_4: Change = |run| run.stored.events[3].sender = None;
 const UNSENT: Change = |run| {
     run.stored.early_events.push(EarlyEvent {
         number: 0,
+        id: Default::default(),
         name: "unsent".to_owned(),
         payload: Vec::new(),
         stamp: 0,

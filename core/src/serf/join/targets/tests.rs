@@ -355,7 +355,7 @@ fn discovered_addresses_are_joined_in_batches_without_duplicates() {
 #[test]
 fn dial_backoff_applies_only_to_seeds_that_answer() {
     let name: Arc<str> = "seed".into();
-    for (failed, pauses) in [(&[addr(1)][..], [1; 6]), (&[], [2, 4, 8, 16, 16, 16])] {
+    for (failed, pauses) in [(&[addr(1)][..], [1; 8]), (&[], [1, 1, 1, 2, 4, 8, 16, 16])] {
         let mut targets = targets(Vec::new(), 7);
         let mut look = |look: u32, member: Option<&str>| {
             let now = Time::ZERO + INTERVAL * look;

@@ -26,11 +26,7 @@ fn only_a_newer_intent_changes_a_member_and_is_rebroadcast() {
     node.join_intent("a", 7);
     node.expect(&["store: a failed 7", "gossip: join a 7"]);
     node.leave_intent("a", 8);
-    node.expect(&[
-        "member-leave a",
-        "store: a left 8 fyrd-exempt=",
-        "gossip: leave a 8",
-    ]);
+    node.expect(&["member-leave a", "store: a left 8", "gossip: leave a 8"]);
     assert_eq!(node.serf.stats().member_time, 9);
 }
 
@@ -103,7 +99,7 @@ fn a_leave_is_broadcast_only_if_another_member_is_alive() {
     node.dead("a");
     node.take();
     assert!(!node.serf.force_leave(node.now, "a", false, Token(1)));
-    node.expect(&["member-leave a", "store: a left 1 fyrd-exempt="]);
+    node.expect(&["member-leave a", "store: a left 1"]);
     assert!(!node.serf.begin_leave(node.now, Token(2)));
     node.expect(&[]);
 }

@@ -118,7 +118,7 @@ fn no_force_leave_is_remembered_for_an_erased_or_unknown_member() {
     node.dead("a");
     node.serf.force_leave(node.now, "a", true, Token(1));
     force_leave(&mut node, "x");
-    assert!(node.serf.members.exemptions.is_empty());
+    assert!(node.serf.members.removed.is_empty());
 }
 
 #[test]

@@ -66,7 +66,7 @@ fn members_missing_after_a_restart_are_declared_gone_after_a_reconnect_interval(
         "member-failed e",
         "store: b left 5",
         "store: c failed 5",
-        "store: d left 6 fyrd-exempt=",
+        "store: d left 6",
         "store: e failed 5",
     ]);
     assert_eq!(node.serf.status_since("c"), Some(reported_at - secs(100)));

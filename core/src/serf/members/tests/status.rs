@@ -38,7 +38,7 @@ fn each_change_of_status_is_emitted_and_stored_once() {
     node.left("a");
     node.dead("a");
     node.dead("x");
-    node.expect(&["member-leave a", "store: a left 0 fyrd-exempt="]);
+    node.expect(&["member-leave a", "store: a left 0"]);
     assert_eq!(counts(&node), (1, 0, 1));
     assert_eq!(node.serf.status_since("a"), Some(failed_at));
     assert_eq!(node.serf.failed_since(START), []);

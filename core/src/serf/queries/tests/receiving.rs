@@ -1,5 +1,7 @@
 //! Tests of the queries of other nodes, and of this node's responses.
 
+use std::assert_matches;
+
 use super::*;
 use crate::serf::{CACHED_ANSWER_BYTES_MAX, MAX_OPEN_QUERIES, NoAnswer, PAST_DEADLINE, STREAM_ANSWER_MAX};
 use crate::wire::{Filter, Relay};
@@ -438,7 +440,7 @@ fn a_relayed_copy_may_be_exactly_as_long_as_the_size_limit() {
     };
     let longest = 1024 - (respond(500).2 - 500);
     assert_eq!(respond(longest), (true, true, 1024));
-    assert!(matches!(respond(longest + 1), (false, false, _)));
+    assert_matches!(respond(longest + 1), (false, false, _));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! See [`crate::swim::exchange`] for the term *gap*.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -37,8 +38,7 @@ fn a_missing_event_triggers_push_pulls_with_exponential_backoff() {
         let mut node = TestNode::new(&[2, 3, 4, 5].map(member));
         reveal_gap(&mut node, sender, 7);
         let first = push_pulls_within(&mut node, 400);
-        assert!(
-            matches!(first[..], [(200.., to)] if to == addr(sender)),
+        assert_matches!(first[..], [(200.., to)] if to == addr(sender),
             "{first:?}"
         );
         assert!(!node.swim.detector.liveness.view.repair.is_backoff_over(node.now));
@@ -65,8 +65,7 @@ fn push_pulls_for_different_missing_events_are_a_repair_interval_apart() {
     let first = push_pulls_within(&mut node, 400)[0].0;
     reveal_gap(&mut node, 2, 8);
     let next = push_pulls_within(&mut node, first + 1000);
-    assert!(
-        matches!(next[..], [(at, _)] if 400 + at >= first + 1200),
+    assert_matches!(next[..], [(at, _)] if 400 + at >= first + 1200,
         "{next:?}"
     );
 }

@@ -384,8 +384,10 @@ fn targets_wait_only_while_the_node_is_alone_and_will_fetch_many_events() {
         3
     );
 
-    let previews = push_pulls_after_three_acks(&mut node_with_many_events(), JoinMode::ReadOnly);
-    assert_eq!(previews.len(), 3);
+    let mut node = node_with_many_events();
+    let first = push_pulls_after_three_acks(&mut node, JoinMode::ReadOnly);
+    node.wait_ms(500);
+    assert_eq!(first.len() + node.take_dials().len(), 3, "previews");
 }
 
 #[test]
@@ -411,7 +413,7 @@ fn only_the_first_join_of_a_new_node_sends_digests_without_a_ping() {
         (true, true, JoinMode::Open, "ranges 10.0.0.2"),
         (false, true, JoinMode::Open, "ping 10.0.0.2"),
         (true, false, JoinMode::Open, "ping 10.0.0.2"),
-        (true, true, JoinMode::ReadOnly, "ping 10.0.0.2"),
+        (true, true, JoinMode::ReadOnly, "preview 10.0.0.2"),
     ] {
         let mut node = node_with_many_events();
         node.env.skips_all_events = is_new;
@@ -423,38 +425,42 @@ fn only_the_first_join_of_a_new_node_sends_digests_without_a_ping() {
     }
 }
 
-/// Previews "n2" after a ping whose ack has this payload.
-fn node_after_preview(payload: &[u8]) -> TestNode {
-    let mut node = node_with_many_events();
-    begin_join(&mut node, 1, &[2], JoinMode::ReadOnly);
-    let ping = node.take_dial("ping");
-    ack_ping(&mut node, &ping, payload);
-    assert_eq!(node.take_dials().len(), 1);
-    node.swim.detector.joins.end_preview(JoinId(1), addr(2));
-    node
+/// Starts the preview of "n2" by its name, and returns it.
+fn preview_by_name(node: &mut TestNode) -> Dial {
+    node.swim.address_mut().require_check_before_join(false);
+    let target = Contact {
+        addr: addr(2),
+        name: Some("n2".into()),
+    };
+    node.with(|swim, cx| swim.join(cx, JoinId(1), vec![target]));
+    node.take_dial("preview")
 }
 
 #[test]
-fn a_target_is_not_pinged_again_after_its_preview() {
-    for (payload, expected) in [(ACCEPTS_RANGES, "ranges 10.0.0.2"), (&[], "join 10.0.0.2")] {
-        let mut node = node_after_preview(payload);
-        set_mode(&mut node, JoinMode::Open);
+fn a_previewed_list_replaces_the_ping_only_if_it_has_the_name_alive_at_that_address() {
+    for (listed, expected) in [
+        (member(2), "join 10.0.0.2"),
+        (member_at("stranger", addr(2), &[]), "ping 10.0.0.2"),
+        (member_at("n2", addr(3), &[]), "ping 10.0.0.2"),
+        (in_state(State::Dead, member(2)), "ping 10.0.0.2"),
+    ] {
+        let mut node = TestNode::new(&[]);
+        let preview = preview_by_name(&mut node);
+        node.answer(&preview, Some(&member_list_with_state(&[listed], b"state")));
+        node.wait_ms(0);
         assert_eq!(next_steps(&mut node), expected);
     }
 }
 
 #[test]
-fn another_join_pings_a_previewed_target_again() {
-    let mut node = node_after_preview(ACCEPTS_RANGES);
-    begin_join(&mut node, 2, &[2], JoinMode::Open);
-    assert_eq!(next_steps(&mut node), "ping 10.0.0.2");
-}
-
-#[test]
-fn a_join_fails_if_its_target_dies_after_the_preview() {
-    let mut node = node_after_preview(ACCEPTS_RANGES);
-    set_mode(&mut node, JoinMode::Open);
-    let request = node.take_dial("ranges");
-    node.fail(&request, Cause::Unanswered);
-    assert_eq!(next_steps(&mut node), "0 joined: Unanswered");
+fn a_failed_preview_is_followed_by_a_ping_only_if_the_target_has_hung_up() {
+    for (cause, expected) in [
+        (Cause::Closed, "ping 10.0.0.2"),
+        (Cause::Refused, "0 joined: Refused"),
+    ] {
+        let mut node = TestNode::new(&[]);
+        let preview = preview_by_name(&mut node);
+        node.fail(&preview, cause);
+        assert_eq!(next_steps(&mut node), expected);
+    }
 }

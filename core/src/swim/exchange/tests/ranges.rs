@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use crate::swim::delegate::JoinId;
+use crate::swim::delegate::{Contact, JoinId};
+use crate::swim::exchange::offers::send_preview;
 use crate::swim::exchange::ranges::{are_worthwhile, request};
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::members::{Record, State};
@@ -79,7 +80,7 @@ fn layout_of(request: &[u8]) -> Layout {
 /// Starts a push/pull, and lets the peer accept digests. Returns the request with the digests.
 fn start_push_pull(node: &mut TestNode, peer: &mut TestNode) -> Dial {
     node.with(|swim, cx| sync(cx, swim.members(), SyncReason::Interval, Peer::At(addr(2))));
-    let offer = node.take_dial("offer");
+    let offer = node.take_dial("digest ping");
     node.answer(&offer, peer.receive_stream(addr(1), &offer.plain).as_deref());
     node.take_dial("ranges")
 }
@@ -297,8 +298,12 @@ fn a_read_only_push_pull_with_digests_merges_no_state_on_either_side() {
     let (mut node, mut peer) = two_nodes();
     node.add_member(&member(60));
     peer.env.user_state = state_with_events(&[5]);
-    node.with(|swim, cx| request(cx, swim.members(), Exchange::Preview(JoinId(1), addr(2)), addr(2)));
-    let request = node.take_dial("ranges");
+    let target = Contact {
+        addr: addr(2),
+        name: None,
+    };
+    node.with(|swim, cx| send_preview(cx, swim.members(), JoinId(1), target));
+    let request = node.take_dial("preview");
     assert!(names_in(&request.plain).is_empty());
     let reply = peer.receive_stream(addr(1), &request.plain).unwrap();
     assert!(events_in(&reply).is_empty());

@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 
 use rand::seq::{IteratorRandom, SliceRandom};
 
-use crate::addr::RawAddr;
 use crate::swim::Context;
+use crate::swim::exchange::full_list::address_of;
 use crate::swim::members::{Members, State};
 use crate::wire::message::{PushNodeState, PushPull};
 use crate::wire::{GATEWAY, GUEST, has_tag};
@@ -116,10 +116,6 @@ impl OwnEntry {
     pub fn is_at_gateway(&self, gateway: SocketAddr) -> bool {
         self.has_guest_tag && self.addr.ip() == gateway.ip()
     }
-}
-
-fn address_of(node: &PushNodeState<'_>) -> Option<SocketAddr> {
-    Some(RawAddr::from_bytes(node.addr)?.socket(node.port))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //!
 //! See [`crate::swim::path`] for the terms.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
@@ -441,7 +442,7 @@ fn a_gateway_sends_each_guest_three_notices_when_it_shuts_down() {
         assert_eq!(notices.len(), copies);
         for (to, plain) in notices {
             assert_eq!(to, client.from);
-            assert!(matches!(guest_datagram(&plain), Some(GuestMessage::Welcome(welcome)) if welcome.ends));
+            assert_matches!(guest_datagram(&plain), Some(GuestMessage::Welcome(welcome)) if welcome.ends);
         }
     }
 }

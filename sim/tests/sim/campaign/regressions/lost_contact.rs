@@ -56,7 +56,6 @@ fn assert_stale_entry_is_reported(watch: &Watch) {
 /// The observer dials its seed before either has a new address to announce. The seed answers, so its backoff begins.
 #[test]
 fn two_hosts_that_move_together_agree_after_the_backoff_of_their_seed() {
-    let mut excused = 0;
     for seed in 1..=16 {
         let (mut world, mut watch, _) = local_cluster(seed, 2);
         let joined = vec![world.host(SUBJECT).name().to_owned()];
@@ -66,15 +65,13 @@ fn two_hosts_that_move_together_agree_after_the_backoff_of_their_seed() {
         watch.run_for(&mut world, secs(60));
 
         world.thaw(OBSERVER);
-        // The backoff lasts up to 75 s, and the next look-up follows within 15 s.
-        watch.run_for(&mut world, secs(95));
+        // The backoff lasts up to 10 s, and the next look-up follows within 15 s.
+        watch.run_for(&mut world, secs(30));
 
         assert!(has_current_entry(&world, OBSERVER, SUBJECT), "seed {seed}");
         assert!(has_current_entry(&world, SUBJECT, OBSERVER), "seed {seed}");
         assert_eq!(watch.findings(), [], "seed {seed}");
-        excused += watch.exemptions().len();
     }
-    assert!(excused > 0, "no backoff has outlasted the usual deadline");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Hosts that reboot during `fyrd keys rotate` with default flags, on `wan`. The first host leads.
 
+use std::assert_matches;
+
 use fyrd_sim::check::SurvivesReboot;
 
 use super::*;
@@ -35,10 +37,7 @@ fn boot(world: &mut World, host: HostId, seed: HostId) {
 #[track_caller]
 fn assert_all_get_the_key(world: &mut World, hosts: &[HostId]) {
     let end = await_outcome(world, hosts[0]);
-    assert!(
-        matches!(end, Progress::Done { members, .. } if members == hosts.len()),
-        "{end:?}"
-    );
+    assert_matches!(end, Progress::Done { members, .. } if members == hosts.len());
     assert_keyrings(world, hosts, &[1]);
 }
 

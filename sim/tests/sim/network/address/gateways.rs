@@ -1,5 +1,7 @@
 //! An agent takes, changes and leaves gateways as its network changes.
 
+use std::assert_matches;
+
 use fyrd_core::node::{GatewayLimits, Reach};
 use fyrd_core::serf::Answer;
 use fyrd_core::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_datagram, decode_stream};
@@ -261,10 +263,10 @@ fn a_join_waits_for_a_tunnel_even_with_the_local_profile() {
     let join = world.join_without_replay(laptop, hosts[4]);
     assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 8);
     assert_eq!(address_change_count(&world, hosts[2], laptop), 0);
-    assert!(matches!(
+    assert_matches!(
         world.host(laptop).answers[&join].1,
         Answer::Joined { contacted: 1, .. }
-    ));
+    );
 }
 
 /// Adds a host that is down, and whose agent has no setting but `-gateway`.

@@ -1,6 +1,8 @@
 //! Hosts that share one seed list, and so find their own addresses in it. They meet over a VPN, and each also has a home
 //! address, which it prefers but no other host reaches.
 
+use std::assert_matches;
+
 use fyrd_core::serf::{Answer, Command, Event};
 use fyrd_sim::link::Link;
 
@@ -192,10 +194,7 @@ fn a_host_that_is_no_seed_gives_up_after_retry_max() {
     let (mut world, hosts) = stopped_hosts(1);
     start(&mut world, hosts[0], &["127.0.1.1:7947", "n1"]);
     world.run_for(secs(300));
-    assert!(matches!(
-        world.host(hosts[0]).failed_joins.last(),
-        Some((_, None))
-    ));
+    assert_matches!(world.host(hosts[0]).failed_joins.last(), Some((_, None)));
     assert!(!world.node(hosts[0]).is_seed());
 }
 

@@ -76,12 +76,12 @@ fn a_public_address_is_not_chosen_without_encryption() {
         world.run_for(secs(60));
         for &host in &hosts {
             let public = world.host(host).addr().ip();
-            assert_ne!(world.node(host).address().ip(), public);
-            assert_eq!(
-                obstacle(&world, host),
-                Some(Obstacle::OnlyPublic(public)),
-                "{has_docker}"
-            );
+            // Each dial of a seed makes that seed try its bridge address again for a while.
+            let is_reported = world.run_until(secs(30), |world| {
+                assert_ne!(world.node(host).address().ip(), public);
+                obstacle(world, host) == Some(Obstacle::OnlyPublic(public))
+            });
+            assert!(is_reported, "{has_docker}");
         }
     }
 }

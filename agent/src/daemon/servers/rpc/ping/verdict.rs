@@ -190,7 +190,7 @@ impl Fault {
                  This host is behind NAT, or advertises the wrong address. On a cloud VM, or with port forwarding, pass \
                  the public address as -advertise=IP:PORT, and forward UDP as well as TCP. Otherwise run a gateway \
                  (-gateway) on another member, and set -via=GATEWAY on this host.",
-                report.unreached.map(|addr| addr.to_string()).unwrap_or_default()
+                report.unreached.map_or_default(|addr| addr.to_string())
             ),
             Fault::PacketLoss => format!(
                 "Only {} of {} pings were answered. Packet loss slows gossip and causes false suspicions. Check the \

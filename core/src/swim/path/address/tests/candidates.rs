@@ -143,7 +143,7 @@ fn an_unconfirmed_address_is_doubted_if_the_route_has_another_source_address() {
 /// The address to which sockets at `bound` move, given the addresses of their interface.
 fn rebind(candidates: &mut Candidates, second: u64, addresses: &str, bound: &str) -> String {
     let chosen = candidates.choose_socket(at(second), &local_addresses(addresses), ip(bound));
-    chosen.map(|ip| ip.to_string()).unwrap_or_default()
+    chosen.map_or_default(|ip| ip.to_string())
 }
 
 /// They move back as soon as the address returns.
