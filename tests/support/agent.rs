@@ -24,8 +24,12 @@ pub const STATE_DIRECTORY: &str = ".state";
 /// The number of lines of each log that a failing test prints.
 const TAIL_LINES: usize = 60;
 
-/// Another program may take a port in the instant before the agent binds it.
+/// Another program may take a port in the instant before the agent binds it, and Serf can crash as it starts.
 const START_ATTEMPTS: usize = 5;
+
+/// Serf reads packets before it has stored its pointer to memberlist. If it answers a query in that instant, its stack trace
+/// has this call with a nil receiver.
+const SERF_STARTUP_CRASH: &str = "(*Memberlist).rawSendMsgPacket(0x0,";
 
 /// The binary, flags and files with which to start an [`Agent`].
 #[derive(Clone, Debug)]
@@ -551,7 +555,18 @@ impl Agent {
         start
     }
 
-    fn await_start(&mut self, start: usize) -> Result<(), EarlyExit> {
+    /// Waits until the agent runs, and restarts a Serf that has crashed meanwhile, as its supervisor would.
+    fn await_start(&mut self, mut start: usize) -> Result<(), EarlyExit> {
+        for _ in 1..START_ATTEMPTS {
+            match self.await_ready_or_exit(start) {
+                Err(exit) if exit.output.contains(SERF_STARTUP_CRASH) => start = self.spawn(),
+                result => return result,
+            }
+        }
+        self.await_ready_or_exit(start)
+    }
+
+    fn await_ready_or_exit(&mut self, start: usize) -> Result<(), EarlyExit> {
         eventually(
             &format!("{} runs", self.builder.name),
             Duration::from_secs(60),
