@@ -66,6 +66,11 @@ impl UserEvents {
         self.met_peer_at.is_some()
     }
 
+    /// Returns true once this run has had a push/pull with a peer, even if that has left it in doubt.
+    pub(super) fn has_heard_from_peer(&self) -> bool {
+        self.has_met_peer() || self.moves.stranger.is_some()
+    }
+
     /// Returns true if this node has only known old versions.
     pub fn is_upgraded(&self) -> bool {
         self.install.is_upgraded()

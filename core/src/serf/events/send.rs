@@ -111,7 +111,7 @@ impl UserEvents {
         };
         self.early.expects_peer = progress.expects_peer;
         // A user who joins the node to its own address gives up its former members.
-        let is_sole_survivor = progress.has_finished_joining && !self.has_met_peer();
+        let is_sole_survivor = progress.has_finished_joining && !self.has_heard_from_peer();
         let has_joined = is_sole_survivor || (is_current && progress.has_attempt_ended);
         self.early
             .update_join_progress(now, progress.has_peer, has_joined);

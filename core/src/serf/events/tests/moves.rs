@@ -10,6 +10,7 @@ use super::installs::install;
 use super::sending::gossiped_events;
 use super::*;
 use crate::serf::memory::EarlyEvent;
+use crate::serf::testing::addr_of;
 
 /// The circumstances of a restart.
 #[derive(Default)]
@@ -198,6 +199,25 @@ fn a_moved_host_drops_the_members_and_events_of_earlier_runs_only() {
     assert!(stored.early_events.iter().map(|event| &event.name).eq(["boot"]));
     assert_eq!((stored.events, shared(&node)), (vec![], vec![]));
     assert_eq!(install(&node).since, Some(TIME - 1000));
+}
+
+/// The peer's ping can overtake its reply, and cause a second join, which keeps the doubt open after the user's has ended.
+#[test]
+fn a_waiting_event_stays_queued_until_the_doubt_about_a_peer_has_ended() {
+    let mut node = restart_with(&[LEFT, UNSENT]);
+    node.serf.queue_events_until_joined(false);
+    node.serf.join(CommandId(1), Vec::new(), true);
+    node.serf.pinged(node.now, "x", addr_of("x"));
+    OTHER_CLUSTER.merge_into(&mut node);
+    node.take();
+
+    for still_waiting in [1, 0] {
+        let (id, _) = node.joins.pop_front().unwrap();
+        node.serf.join_ended(node.now, id, 1, Vec::new());
+        node.serf.send_early_events(node.now);
+        assert_eq!(node.serf.events_awaiting_join_count(), still_waiting);
+    }
+    assert_eq!(node.stored().events, []);
 }
 
 #[test]
