@@ -126,7 +126,8 @@ class Network:
         return end
 
     def connect_from(self, place: int, to: "Network") -> None:
-        """Makes the address at `place` the source of streams over the link to `to`, as on a host with one address."""
+        """Makes the address at `place` the source of streams over the link to `to`, as on a host with one address.
+        From another address, an agent would look like a host behind NAT, whose join takes two more round trips."""
         with self.entered():
             ip(f"route replace {to.prefix}.0.0/16 dev {FAR}{to.number} src {self.address(place)}\n")
 
