@@ -51,6 +51,11 @@ impl QueuedEvent {
         cx.emit_record(|| Record::EarlyEvent(self.event.clone()));
     }
 
+    /// Returns true if an earlier run has stamped the event up to this cluster time.
+    pub fn is_from_before(&self, time: u64) -> bool {
+        self.is_restored && self.event.stamp <= time
+    }
+
     /// Returns true if the event must be sent without its coalescing flag: it has waited so long that
     /// receivers could merge it with one submitted more than a period later. A burst keeps the flag, so that
     /// its handler runs once.
@@ -218,7 +223,7 @@ impl EarlyEvents {
 
     /// Drops the restored events that were stamped up to this cluster time, and returns their number.
     pub fn forget_events_before(&mut self, cx: &mut Context, time: u64) -> usize {
-        let is_old = |queued: &&QueuedEvent| queued.is_restored && queued.event.stamp <= time;
+        let is_old = |queued: &&QueuedEvent| queued.is_from_before(time);
         let count = self.queue.iter().take_while(is_old).count();
         for queued in self.queue.drain(..count) {
             cx.emit_record(|| Record::ForgetEarlyEvent(queued.event.number));

@@ -29,7 +29,7 @@ pub(super) struct Moves {
     pub is_in_doubt: bool,
     pub has_other_key: bool,
     /// The cluster time of the move, if there was one. Only the events that the node has accepted since then survive it.
-    moved_at: u64,
+    pub moved_at: u64,
     /// The members of the last run, until this run has met a peer.
     former_members: BTreeSet<Arc<str>>,
     /// The first peer, if it has not resolved the doubt, and the thresholds that it would give to a new install.

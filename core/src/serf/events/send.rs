@@ -35,6 +35,16 @@ pub(in crate::serf) struct JoinProgress {
     pub has_attempt_ended: bool,
 }
 
+/// How an event of this node is gossiped.
+#[derive(Clone, Copy, Debug)]
+enum Gossip {
+    Now,
+    /// The event is delayed, and leaves after the other delayed ones.
+    Paced,
+    /// The event may be meant for another cluster. Like the stored ones, it is offered or dropped when the doubt ends.
+    Never,
+}
+
 impl UserEvents {
     /// Returns true if the gossip queue is short enough for another event. Newer events are sent first, so in
     /// a long queue the older ones would expire before they reach all members. `limit` is the transmit limit.
@@ -80,7 +90,7 @@ impl UserEvents {
             self.cache.clock.stamp()
         };
         let role = self.role_of_new_event(cx, members);
-        self.publish(cx, event, Some(role), false);
+        self.publish(cx, event, Some(role), Gossip::Now);
         Ok(())
     }
 
@@ -151,7 +161,14 @@ impl UserEvents {
                 stamp: queued.event.stamp.min(self.install.clock.next_stamp(cx.now)),
             };
             let role = (!queued.event.is_handled).then(|| self.role_of_new_event(cx, members));
-            self.publish(cx, event, role, is_delayed);
+            let gossip = if self.is_in_doubt() && queued.is_from_before(self.moves.moved_at) {
+                Gossip::Never
+            } else if is_delayed {
+                Gossip::Paced
+            } else {
+                Gossip::Now
+            };
+            self.publish(cx, event, role, gossip);
         }
         self.early
             .deliver_overdue(cx, &self.install, self.cache.clock.time());
@@ -173,7 +190,7 @@ impl UserEvents {
 
     /// Caches, stores and gossips an event of this node that has got its Lamport time. `role` is `None` if the node's listeners
     /// have already had the event.
-    fn publish(&mut self, cx: &mut Context, event: UserEvent<'_>, role: Option<EventRole>, is_delayed: bool) {
+    fn publish(&mut self, cx: &mut Context, event: UserEvent<'_>, role: Option<EventRole>, gossip: Gossip) {
         let has_stamp = cx.is_repair_enabled() && !self.install.is_upgraded();
         let sender = has_stamp.then(|| Arc::clone(&cx.facts.name));
         if has_stamp {
@@ -212,10 +229,10 @@ impl UserEvents {
             }
         }
 
-        if is_delayed {
-            self.sent.gossip_paced(cx, message, previous);
-        } else {
-            self.sent.gossip_now(cx, message, previous);
+        match gossip {
+            Gossip::Now => self.sent.gossip_now(cx, message, previous),
+            Gossip::Paced => self.sent.gossip_paced(cx, message, previous),
+            Gossip::Never => {}
         }
     }
 

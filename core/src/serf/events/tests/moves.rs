@@ -220,6 +220,35 @@ fn a_waiting_event_stays_queued_until_the_doubt_about_a_peer_has_ended() {
     assert_eq!(node.stored().events, []);
 }
 
+/// A stop, a deadline or a join of its own address can end the wait before the host knows its cluster.
+#[test]
+fn a_host_in_doubt_gossips_no_waiting_event_from_before_that_doubt() {
+    let sent_in_doubt: Change = |run| run.stored.early_events[0].stamp = TIME + 1;
+    let table: [(&[Change], &[_]); 3] = [
+        (&[UNSENT, LEFT], &[(6, None)]),
+        (&[UNSENT, LEFT, sent_in_doubt], &[(6, Some(5)), (5, None)]),
+        (&[UNSENT], &[(6, Some(5)), (5, None)]),
+    ];
+    for (row, (changes, gossiped)) in table.into_iter().enumerate() {
+        let mut node = restart_with(changes);
+        node.serf.queue_events_until_joined(true);
+        node.serf.user_event("new", b"", false).unwrap();
+        node.serf.flush_queued_events(node.now, false);
+        assert_eq!(gossiped_events(&mut node.serf), gossiped, "row {row}");
+    }
+}
+
+#[test]
+fn a_waiting_event_that_was_not_gossiped_is_offered_only_to_the_last_cluster() {
+    for (peer, is_offered) in [(OLD_CLUSTER, true), (OTHER_CLUSTER, false)] {
+        let mut node = restart_with(&[UNSENT, LEFT]);
+        node.serf.queue_events_until_joined(false);
+        node.serf.flush_queued_events(node.now, true);
+        peer.merge_into(&mut node);
+        assert_eq!(shared(&node).contains(&5), is_offered);
+    }
+}
+
 #[test]
 fn after_a_key_change_a_received_event_is_passed_on_only_once_a_peer_has_it() {
     let mut node = restart_with(&[NEW_KEY, SENT_4, UNSENT]);
