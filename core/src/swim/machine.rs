@@ -125,7 +125,9 @@ impl Swim {
         }
 
         let exchange = match exchange {
-            Some(Exchange::PreviewOrJoin(open)) => offers::answered_exchange(*open, &result),
+            Some(Exchange::PreviewOrJoin(open)) => {
+                offers::answered_exchange(&mut self.detector.liveness.view.members, *open, &result)
+            }
             Some(exchange) => exchange,
             None => return,
         };

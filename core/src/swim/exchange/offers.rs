@@ -86,12 +86,15 @@ impl OfferedRequests {
 
 /// The exchange that `result` ends: the join if the peer has accepted the offer, and otherwise the preview.
 pub fn answered_exchange(
+    members: &mut Members,
     open: OpenPreview,
     result: &Result<Option<&StreamMessage<'_>>, Failure>,
 ) -> Exchange {
     let (exchange, digests) = match result {
         Ok(Some(StreamMessage::PushPull(reply))) if reply.join && open.offered_digests.is_some() => {
             let has_ranges = Ranges::of(reply.user_state) != Ranges::default();
+            // This node has offered its full list too, which a peer with few events prefers.
+            members.has_peer_with_many_events |= has_ranges && open.digests.is_none();
             let digests = open.offered_digests.filter(|_| has_ranges);
             (Exchange::Join(open.join, open.target.addr), digests)
         }

@@ -21,6 +21,7 @@ use crate::swim::{Context, PeerError};
 use crate::time::Time;
 use crate::wire::deflate;
 use crate::wire::message::{PushNodeState, PushPull, RefusedNodes, StreamMessage};
+use crate::wire::ranges::Ranges;
 
 /// The lifetime of a cached push/pull reply, per listed member. This is far longer than the microsecond or
 /// two that encoding takes per member. So a seed has time for its other work even while thousands of nodes
@@ -114,7 +115,8 @@ impl ReplyCache {
 /// Returns true if the request is a preview, whose sender reads only the member list, and the user events are
 /// large enough to slow it down.
 fn should_omit_events(cx: &Context<'_>, request: &PushPull<'_>) -> bool {
-    let is_preview = request.nodes.is_empty() && request.user_state.is_empty();
+    let is_plain_preview = request.nodes.is_empty() && request.user_state.is_empty();
+    let is_preview = is_plain_preview || Ranges::of(request.user_state).is_read_only;
     is_preview && ranges::are_enabled(cx) && cx.delegate.event_bytes() > LARGE_EVENT_RING_BYTES
 }
 

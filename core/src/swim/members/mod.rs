@@ -206,7 +206,7 @@ pub struct Members {
     site_index: Option<SiteIndex>,
     /// True while no member reaches this node. It then neither probes, suspects nor refutes.
     pub(crate) is_withdrawn: bool,
-    /// True once a peer has omitted its user events from a preview, because they are large.
+    /// True once a peer has omitted its user events from a preview or a join, because they are large.
     pub(crate) has_peer_with_many_events: bool,
 }
 

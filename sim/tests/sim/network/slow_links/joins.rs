@@ -13,22 +13,25 @@ fn cluster_with_events(seed: u64) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
+/// With the short round trip, the first seed accepts the offer before the others are asked.
 #[test]
 fn a_new_host_downloads_no_old_events_in_its_join_or_later() {
-    let (mut world, hosts) = cluster_with_events(1);
-    let far = add_host(&mut world, 7946);
-    set_round_trip(&mut world, far, secs(3));
-    world.tap();
-    world.start(far);
-    retry_join(&mut world, far, &hosts);
-    world.run_for(secs(180));
+    for round_trip in [millis(50), secs(3)] {
+        let (mut world, hosts) = cluster_with_events(1);
+        let far = add_host(&mut world, 7946);
+        set_round_trip(&mut world, far, round_trip);
+        world.tap();
+        world.start(far);
+        retry_join(&mut world, far, &hosts);
+        world.run_for(secs(180));
 
-    assert!(world.all_alive(&[hosts[0], far]));
-    let bytes: usize = streams_to(&mut world, far)
-        .iter()
-        .map(|packet| packet.bytes.len())
-        .sum();
-    assert!(bytes < 15_000, "{bytes} bytes");
+        assert!(world.all_alive(&[hosts[0], far]));
+        let bytes: usize = streams_to(&mut world, far)
+            .iter()
+            .map(|packet| packet.bytes.len())
+            .sum();
+        assert!(bytes < 15_000, "{round_trip:?}: {bytes} bytes");
+    }
 }
 
 #[test]

@@ -81,6 +81,31 @@ fn a_rejoin_downloads_one_copy_or_two_if_the_first_is_slow() {
     }
 }
 
+/// A peer without another live member accepts neither digests nor an offer with them, so it answers the preview in full.
+#[test]
+fn the_host_of_a_pair_rejoins_after_one_download() {
+    const TRANSFER_SECS: u64 = 10;
+    let (mut world, peers) = cluster(1, 1, 0);
+    let host = add_host(&mut world, 7946);
+    world.start(host);
+    retry_join(&mut world, host, &peers);
+    world.run_for(secs(10));
+    send_large_events(&mut world, peers[0], 0..MANY);
+    world.run_for(secs(10));
+    world.ask(host, Command::Leave);
+    world.stop(host);
+    world.run_for(secs(70));
+
+    world
+        .net
+        .links
+        .set_transfer_time(peers[0], host, secs(TRANSFER_SECS));
+    world.start(host);
+    retry_join(&mut world, host, &peers);
+    world.run_for(secs(TRANSFER_SECS + 2));
+    assert!(world.all_alive(&[peers[0], host]));
+}
+
 #[test]
 fn a_nearest_peer_that_is_slow_or_drops_large_packets_costs_five_seconds() {
     for transfer_secs in [25, NEVER] {
