@@ -154,6 +154,7 @@ impl UserEvents {
         self.install.forget_cluster();
         let stored = self.cache.forget_events_before(cx, self.moves.moved_at);
         let waiting = self.early.forget_events_before(cx, self.moves.moved_at);
+        self.sent.forget_withheld();
         self.ordering.begin_new_install(&self.cache);
         warn!(
             target: "serf",
@@ -180,6 +181,7 @@ impl UserEvents {
         if std::mem::take(&mut self.moves.is_in_doubt) {
             self.moves.needs_sync = has_ignored_reply || !self.cache.is_empty();
             self.cache.record_withheld(cx);
+            self.sent.release_withheld(cx);
         }
         let jumps = self.install.clock.take_jumps();
         self.early.move_stamps(cx, jumps, is_new_install);

@@ -41,8 +41,8 @@ enum Gossip {
     Now,
     /// The event is delayed, and leaves after the other delayed ones.
     Paced,
-    /// The event may be meant for another cluster. Like the stored ones, it is offered or dropped when the doubt ends.
-    Never,
+    /// The event may be meant for another cluster, so it waits until this node knows its own.
+    AfterDoubt,
 }
 
 impl UserEvents {
@@ -162,7 +162,7 @@ impl UserEvents {
             };
             let role = (!queued.event.is_handled).then(|| self.role_of_new_event(cx, members));
             let gossip = if self.is_in_doubt() && queued.is_from_before(self.moves.moved_at) {
-                Gossip::Never
+                Gossip::AfterDoubt
             } else if is_delayed {
                 Gossip::Paced
             } else {
@@ -232,7 +232,7 @@ impl UserEvents {
         match gossip {
             Gossip::Now => self.sent.gossip_now(cx, message, previous),
             Gossip::Paced => self.sent.gossip_paced(cx, message, previous),
-            Gossip::Never => {}
+            Gossip::AfterDoubt => self.sent.withhold(cx, message, previous),
         }
     }
 

@@ -32,6 +32,8 @@ struct SentEvent {
     sent_at: Time,
     /// The gossip message, without the coalescing flag.
     message: Vec<u8>,
+    /// True while this node may have been moved away from the cluster for which the event is meant.
+    is_withheld: bool,
 }
 
 impl SentEvents {
@@ -60,6 +62,29 @@ impl SentEvents {
         self.gossip_due(cx);
     }
 
+    /// Keeps an event from gossip until [`SentEvents::release_withheld`]. The next event still names it as its predecessor.
+    pub fn withhold(&mut self, cx: &mut Context, event: UserEvent<'_>, previous: Option<Previous>) {
+        self.flush(cx);
+        self.remember(cx, event, previous).is_withheld = true;
+    }
+
+    /// Schedules the withheld events for gossip, and the later ones again, so that they leave in their order.
+    pub fn release_withheld(&mut self, cx: &mut Context) {
+        let Some(first) = self.events.iter().find(|sent| sent.is_withheld) else {
+            return;
+        };
+        let since = first.sent_at;
+        for sent in &mut self.events {
+            sent.is_withheld = false;
+        }
+        self.regossip_since(cx, since);
+    }
+
+    pub fn forget_withheld(&mut self) {
+        self.events.retain(|sent| !sent.is_withheld);
+        self.pending_count = self.pending_count.min(self.events.len());
+    }
+
     /// Schedules the events sent since this time for gossip again, because an outage may have lost them.
     pub fn regossip_since(&mut self, cx: &mut Context, since: Time) {
         let repeated = self.events.iter().filter(|sent| sent.sent_at >= since).count();
@@ -86,23 +111,29 @@ impl SentEvents {
     }
 
     fn gossip_next(&mut self, cx: &mut Context) {
-        let message = &self.events[self.events.len() - self.pending_count].message;
+        let sent = &self.events[self.events.len() - self.pending_count];
         self.pending_count -= 1;
-        if message.len() <= cx.max_gossip_len() {
-            cx.broadcasts.events.push(None, message.clone(), None);
+        if !sent.is_withheld && sent.message.len() <= cx.max_gossip_len() {
+            cx.broadcasts.events.push(None, sent.message.clone(), None);
         }
     }
 
-    fn remember(&mut self, cx: &Context, mut event: UserEvent<'_>, previous: Option<Previous>) {
+    fn remember(
+        &mut self,
+        cx: &Context,
+        mut event: UserEvent<'_>,
+        previous: Option<Previous>,
+    ) -> &mut SentEvent {
         if self.events.len() == REPEATED_EVENTS_MAX {
             self.events.pop_front();
         }
         event.coalesce = false;
-        self.events.push_back(SentEvent {
+        self.events.push_back_mut(SentEvent {
             reference: Previous::naming(event.ltime, event.name, event.payload),
             sent_at: cx.now,
             message: gossip_message(cx, event, previous),
-        });
+            is_withheld: false,
+        })
     }
 }
 

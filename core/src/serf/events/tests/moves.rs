@@ -225,7 +225,7 @@ fn a_waiting_event_stays_queued_until_the_doubt_about_a_peer_has_ended() {
 fn a_host_in_doubt_gossips_no_waiting_event_from_before_that_doubt() {
     let sent_in_doubt: Change = |run| run.stored.early_events[0].stamp = TIME + 1;
     let table: [(&[Change], &[_]); 3] = [
-        (&[UNSENT, LEFT], &[(6, None)]),
+        (&[UNSENT, LEFT], &[(6, Some(5))]),
         (&[UNSENT, LEFT, sent_in_doubt], &[(6, Some(5)), (5, None)]),
         (&[UNSENT], &[(6, Some(5)), (5, None)]),
     ];
@@ -239,13 +239,24 @@ fn a_host_in_doubt_gossips_no_waiting_event_from_before_that_doubt() {
 }
 
 #[test]
-fn a_waiting_event_that_was_not_gossiped_is_offered_only_to_the_last_cluster() {
-    for (peer, is_offered) in [(OLD_CLUSTER, true), (OTHER_CLUSTER, false)] {
+fn a_withheld_waiting_event_is_offered_and_gossiped_unless_the_host_has_moved() {
+    let rebuilt = OTHER_CLUSTER.with(|peer| peer.founded = &[]);
+    for (peer, has_moved) in [(OLD_CLUSTER, false), (rebuilt, false), (OTHER_CLUSTER, true)] {
         let mut node = restart_with(&[UNSENT, LEFT]);
         node.serf.queue_events_until_joined(false);
         node.serf.flush_queued_events(node.now, true);
+        node.serf.events.sent.regossip_since(&mut node.serf.cx, node.now);
+        assert_eq!(node.serf.cx.broadcasts.events.len(), 0, "even after an outage");
+        node.wait(secs(1));
+
         peer.merge_into(&mut node);
-        assert_eq!(shared(&node).contains(&5), is_offered);
+
+        assert_eq!(shared(&node).contains(&5), !has_moved, "{peer:?}");
+        assert_eq!(
+            node.serf.cx.broadcasts.events.len(),
+            usize::from(!has_moved),
+            "{peer:?}"
+        );
     }
 }
 
