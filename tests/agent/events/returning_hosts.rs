@@ -53,17 +53,23 @@ fn a_worker_whose_seed_is_behind_runs_no_event_from_before_its_join() {
     assert_handles(&worker, &["end"]);
 }
 
-/// Members gossip to it before it has had a push/pull, because it has no seed to dial.
+/// Members gossip to it before it has had a push/pull, because it has no seed to dial. The sender does not probe: a ping
+/// would start the seed's join, and an event that overtakes that request is from before the join.
 #[test]
 fn a_reinstalled_seed_that_is_still_listed_handles_the_events_since_its_start() {
     let mut seed = plain("seed").start();
-    let sender = plain("sender").join(&seed).start();
+    let sender = plain("sender")
+        .with_file("quiet.toml", "base = \"wan\"\nprobe_interval = \"0s\"\n")
+        .arg("-profile=quiet.toml");
+    let sender = sender.join(&seed).start();
     wait_all_alive(&[&seed, &sender]);
     stop(&mut seed, "KILL");
 
     reinstall(&mut seed);
     send(&sender, "v1");
     send(&sender, "v2");
+    wait_for_end_of_gossip(&sender);
+    seed.cli(&["join", &sender.address()]).success();
     assert_handles(&seed, &["v1", "v2"]);
 }
 
