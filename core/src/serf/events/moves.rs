@@ -181,8 +181,8 @@ impl UserEvents {
         if std::mem::take(&mut self.moves.is_in_doubt) {
             self.moves.needs_sync = has_ignored_reply || !self.cache.is_empty();
             self.cache.record_withheld(cx);
-            self.sent.release_withheld(cx);
         }
+        self.sent.release_withheld(cx);
         let jumps = self.install.clock.take_jumps();
         self.early.move_stamps(cx, jumps, is_new_install);
         self.receive_deferred_gossip(cx);

@@ -42,7 +42,7 @@ enum Gossip {
     /// The event is delayed, and leaves after the other delayed ones.
     Paced,
     /// The event may be meant for another cluster, so it waits until this node knows its own.
-    AfterDoubt,
+    AfterContact,
 }
 
 impl UserEvents {
@@ -161,8 +161,8 @@ impl UserEvents {
                 stamp: queued.event.stamp.min(self.install.clock.next_stamp(cx.now)),
             };
             let role = (!queued.event.is_handled).then(|| self.role_of_new_event(cx, members));
-            let gossip = if self.is_in_doubt() && queued.is_from_before(self.moves.moved_at) {
-                Gossip::AfterDoubt
+            let gossip = if !self.has_met_peer() && queued.is_from_before(self.moves.moved_at) {
+                Gossip::AfterContact
             } else if is_delayed {
                 Gossip::Paced
             } else {
@@ -232,7 +232,7 @@ impl UserEvents {
         match gossip {
             Gossip::Now => self.sent.gossip_now(cx, message, previous),
             Gossip::Paced => self.sent.gossip_paced(cx, message, previous),
-            Gossip::AfterDoubt => self.sent.withhold(cx, message, previous),
+            Gossip::AfterContact => self.sent.withhold(cx, message, previous),
         }
     }
 

@@ -32,7 +32,7 @@ struct SentEvent {
     sent_at: Time,
     /// The gossip message, without the coalescing flag.
     message: Vec<u8>,
-    /// True while this node may have been moved away from the cluster for which the event is meant.
+    /// True until this node knows that it is still in the cluster for which the event is meant.
     is_withheld: bool,
 }
 

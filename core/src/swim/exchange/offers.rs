@@ -93,7 +93,7 @@ pub fn answered_exchange(
     let (exchange, digests) = match result {
         Ok(Some(StreamMessage::PushPull(reply))) if reply.join && open.offered_digests.is_some() => {
             let has_ranges = Ranges::of(reply.user_state) != Ranges::default();
-            // This node has offered its full list too, which a peer with few events prefers.
+            // A peer with few events prefers the full list, which the offer has too if there was room.
             members.has_peer_with_many_events |= has_ranges && open.digests.is_none();
             let digests = open.offered_digests.filter(|_| has_ranges);
             (Exchange::Join(open.join, open.target.addr), digests)

@@ -220,19 +220,24 @@ fn a_waiting_event_stays_queued_until_the_doubt_about_a_peer_has_ended() {
     assert_eq!(node.stored().events, []);
 }
 
-/// A stop, a deadline or a join of its own address can end the wait before the host knows its cluster.
+/// A stop, a deadline or a join of its own address can end the wait before the host knows its cluster. Even without a
+/// doubt so far, a user may yet join it to another one.
 #[test]
-fn a_host_in_doubt_gossips_no_waiting_event_from_before_that_doubt() {
+fn a_host_gossips_no_waiting_event_of_an_earlier_run_before_it_knows_its_cluster() {
     let sent_in_doubt: Change = |run| run.stored.early_events[0].stamp = TIME + 1;
-    let table: [(&[Change], &[_]); 3] = [
-        (&[UNSENT, LEFT], &[(6, Some(5))]),
-        (&[UNSENT, LEFT, sent_in_doubt], &[(6, Some(5)), (5, None)]),
-        (&[UNSENT], &[(6, Some(5)), (5, None)]),
+    let table: [(&[Change], _, &[_]); 4] = [
+        (&[UNSENT, LEFT], None, &[(6, Some(5))]),
+        (&[UNSENT], None, &[(6, Some(5))]),
+        (&[UNSENT, LEFT, sent_in_doubt], None, &[(6, Some(5)), (5, None)]),
+        (&[UNSENT], Some(OLD_CLUSTER), &[(6, Some(5)), (5, None)]),
     ];
-    for (row, (changes, gossiped)) in table.into_iter().enumerate() {
+    for (row, (changes, peer, gossiped)) in table.into_iter().enumerate() {
         let mut node = restart_with(changes);
         node.serf.queue_events_until_joined(true);
         node.serf.user_event("new", b"", false).unwrap();
+        if let Some(peer) = peer {
+            peer.merge_into(&mut node);
+        }
         node.serf.flush_queued_events(node.now, false);
         assert_eq!(gossiped_events(&mut node.serf), gossiped, "row {row}");
     }
@@ -241,10 +246,16 @@ fn a_host_in_doubt_gossips_no_waiting_event_from_before_that_doubt() {
 #[test]
 fn a_withheld_waiting_event_is_offered_and_gossiped_unless_the_host_has_moved() {
     let rebuilt = OTHER_CLUSTER.with(|peer| peer.founded = &[]);
-    for (peer, has_moved) in [(OLD_CLUSTER, false), (rebuilt, false), (OTHER_CLUSTER, true)] {
-        let mut node = restart_with(&[UNSENT, LEFT]);
+    let table: [(&[Change], _, _); 4] = [
+        (&[UNSENT], OLD_CLUSTER, false),
+        (&[UNSENT, LEFT], OLD_CLUSTER, false),
+        (&[UNSENT, LEFT], rebuilt, false),
+        (&[UNSENT, LEFT], OTHER_CLUSTER, true),
+    ];
+    for (changes, peer, has_moved) in table {
+        let mut node = restart_with(changes);
         node.serf.queue_events_until_joined(false);
-        node.serf.flush_queued_events(node.now, true);
+        node.serf.flush_queued_events(node.now, false);
         node.serf.events.sent.regossip_since(&mut node.serf.cx, node.now);
         assert_eq!(node.serf.cx.broadcasts.events.len(), 0, "even after an outage");
         node.wait(secs(1));
