@@ -57,7 +57,10 @@ eventually() {
 # may need longer than the README waits.
 commands=$(awk '
     /^```/ { kind = substr($0, 4); blocks += kind != ""; next }
-    kind == "console" && sub(/^\$ /, "") { print $1 == "cat" ? "eventually test -s " $2 "; " $0 : $0 }
+    kind == "console" && sub(/^\$ /, "") {
+        if ($1 == "cat") print "eventually test -s " $2
+        print ($2 == "events" ? "eventually " : "") $0
+    }
     kind == "sh" {
         if (blocks == 1 && !/(\\|&&)$/) $0 = $0 " >a.log & eventually fyrd info -rpc-addr=127.0.0.1:7373 >/dev/null"
         sub(/& sleep [0-9]+$/, "\\& eventually fyrd info -rpc-addr=127.0.0.1:7374 >/dev/null")
