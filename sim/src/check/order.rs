@@ -142,8 +142,8 @@ impl InOrder {
             .any(|origin| origin.sent <= overtaker.at)
         {
             Some("late: no longer among the last 512")
-        } else if first_join(view, id).is_some_and(|joined| self.was_reached_before(late.ltime, joined)) {
-            Some("late: below the clock of the host's first join")
+        } else if first_join(view, id).is_some_and(|joined| late.origin.sent < joined) {
+            Some("late: sent during the host's first join")
         } else if is_gap_hidden {
             self.reason_for_broken_chain(view, late, overtaker)
         } else {
@@ -255,11 +255,6 @@ impl InOrder {
 
         let mut successors = ltimes.filter(|&ltime| late.ltime < ltime && ltime <= overtaker.ltime);
         !has_late && successors.next().is_some()
-    }
-
-    /// Returns true if some host has sent an event with at least this Lamport time before `time`.
-    fn was_reached_before(&self, ltime: u64, time: Time) -> bool {
-        self.origins_from(ltime).any(|origin| origin.sent < time)
     }
 
     fn origins_from(&self, ltime: u64) -> impl Iterator<Item = &Origin> {

@@ -138,8 +138,8 @@ const MIN_CHECKED_CASES: &[(&str, u64)] = &[
 const CEILINGS: &[(&str, u64)] = &[
     ("late: a successor was restored without its predecessor", 12),
     ("late: after the timeout", 35),
-    ("late: below the clock of the host's first join", 10),
     ("late: no longer among the last 512", 65),
+    ("late: sent during the host's first join", 10),
     ("late: the sender lost its clock and reused Lamport times", 40),
     ("late: the sender restarted without the event", 10),
     ("late: through a Serf member", 30),
